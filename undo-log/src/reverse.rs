@@ -46,6 +46,13 @@ pub enum Verdict<'r> {
     Damaged(String),
 }
 
+/// Whether an undo stops at a dirty write, or an operator has forced it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Ordinary,
+    Forced,
+}
+
 /// The undo of one change of one row. A large undo merges its steps, so a step's own statement is built only on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step<'r> {
@@ -116,7 +123,7 @@ impl std::fmt::Display for Dirty {
 /// Checks the current rows, given in the record's order, and plans the undo. `tables` are the current
 /// definitions of the record's tables, with the same shape.
 pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Verdict<'r> {
-    plan(record, tables, current, false)
+    plan(record, tables, current, Mode::Ordinary)
 }
 
 /// Prepares a forced undo. Returns the record with each after image replaced by the current row, except for rows that are already
@@ -125,30 +132,29 @@ pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
 
     // Where a dirty write has changed a column that the branch has left alone, the before images take the current value, so that
-    // the undo keeps it. `left` is the value that the branch has left in the column. For example, the branch has changed only
-    // `n`, and a dirty write has set `note`. The before images get that `note`, so only `n` is undone.
-    for (at, changes) in updates_by_row(record) {
+    // the undo keeps it. For example, the branch has changed only `n`, and a dirty write has set `note`. The before images get
+    // that `note`, so only `n` is undone.
+    for (at, changes) in changes_by_row(record) {
         let (Some(after), Some(Some(row))) = (&record.rows[at].after, current.get(at)) else { continue };
         // If the old key of a moved row is in use again, the two are restored separately.
         let origin = record.changes[changes[0]].row as usize;
         if origin != at && current.get(origin).is_some_and(Option::is_some) {
             continue;
         }
-        for (column, (left, now)) in
-            after.0.iter().zip(&row.0).enumerate().filter(|(_, (left, now))| left != now)
-        {
-            let is_unchanged = |change: &usize| {
-                record.changes[*change]
-                    .before
-                    .as_ref()
-                    .is_some_and(|before| before.0.get(column) == Some(left))
+        for (column, (after_value, current_value)) in after.0.iter().zip(&row.0).enumerate() {
+            if after_value == current_value {
+                continue;
+            }
+            let leaves_column_alone = |change: &usize| {
+                let before = record.changes[*change].before.as_ref();
+                before.is_some_and(|before| before.0.get(column) == Some(after_value))
             };
-            if changes.iter().all(is_unchanged) {
-                for change in &changes {
-                    found.changes[*change]
-                        .before
-                        .iter_mut()
-                        .for_each(|before| before.0[column].clone_from(now));
+            if !changes.iter().all(leaves_column_alone) {
+                continue;
+            }
+            for change in &changes {
+                if let Some(before) = &mut found.changes[*change].before {
+                    before.0[column].clone_from(current_value);
                 }
             }
         }
@@ -168,7 +174,7 @@ pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
 
 /// The indexes of each row's changes, in order. They are listed under the row's last entry in `rows`, so a moved row has one list
 /// for all its keys.
-fn updates_by_row(record: &UndoRecord) -> BTreeMap<usize, Vec<usize>> {
+fn changes_by_row(record: &UndoRecord) -> BTreeMap<usize, Vec<usize>> {
     let mut by_row = BTreeMap::<usize, Vec<usize>>::new();
     for (at, change) in record.changes.iter().enumerate() {
         let mut changes = by_row.remove(&(change.row as usize)).unwrap_or_default();
@@ -180,42 +186,42 @@ fn updates_by_row(record: &UndoRecord) -> BTreeMap<usize, Vec<usize>> {
 
 /// Plans a forced undo, as [`reverse`] plans an ordinary one. `found` comes from [`as_found`].
 pub fn force<'r>(found: &'r UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Verdict<'r> {
-    plan(found, tables, current, true)
+    plan(found, tables, current, Mode::Forced)
 }
 
 /// The rows that match neither their after image nor their before image.
 pub fn dirty_rows(record: &UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Vec<Dirty> {
-    unexpected_rows(record, tables, current, false)
+    unexpected_rows(record, tables, current, Mode::Ordinary)
 }
 
-/// Like `dirty_rows`. With `forced`, two cases are not dirty: a moved row that is at neither of its keys, and a row without a key
-/// that is as before the branch.
-fn unexpected_rows(
-    record: &UndoRecord,
-    tables: &[Table],
-    current: &[Option<Row>],
-    forced: bool,
-) -> Vec<Dirty> {
+/// Like `dirty_rows`. In a forced undo, two cases are not dirty: a moved row that is at neither of its keys, and a row without a
+/// key that is as before the branch.
+fn unexpected_rows(record: &UndoRecord, tables: &[Table], current: &[Option<Row>], mode: Mode) -> Vec<Dirty> {
     let first = record.first_images();
     let mut dirty = Vec::new();
     for ((row_entry, current), first) in record.rows.iter().zip(current).zip(&first) {
         let table = &tables[row_entry.table as usize];
         // A row is dirty unless it equals its after image or its first before image. In a table without a key, the latter does
         // not suffice: an inserted copy that is missing may have been changed rather than deleted.
-        if row_entry.after != *current && (current.as_ref() != *first || table.is_keyless() && !forced) {
+        if row_entry.after == *current {
+            continue;
+        }
+        let equals_before_image = current.as_ref() == *first;
+        let may_have_been_changed = table.is_keyless() && mode == Mode::Ordinary;
+        if !equals_before_image || may_have_been_changed {
             dirty.push(describe(table, row_entry, current.as_ref()));
         }
     }
-    if !forced {
+    if mode == Mode::Ordinary {
         dirty.extend(vanished(record, tables, current, &first));
     }
     dirty
 }
 
-/// Checks the rows, and walks the changes from the last to the first to make the steps. With `forced`, a moved row need not be at
-/// its new key.
-fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], forced: bool) -> Verdict<'r> {
-    let dirty = unexpected_rows(record, tables, current, forced);
+/// Checks the rows, and walks the changes from the last to the first to make the steps. In a forced undo, a moved row need not be
+/// at its new key.
+fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], mode: Mode) -> Verdict<'r> {
+    let dirty = unexpected_rows(record, tables, current, mode);
     if !dirty.is_empty() {
         return Verdict::Dirty(dirty);
     }
@@ -250,7 +256,7 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
                 add_step(vec![at, to], at_new_key, before);
                 continue;
             }
-            if !forced {
+            if mode == Mode::Ordinary {
                 let why =
                     "the undo record is inconsistent: a row with a changed key is missing at its new key";
                 return Verdict::Damaged(why.to_owned());
@@ -274,27 +280,30 @@ fn vanished(
     record: &UndoRecord,
     tables: &[Table],
     current: &[Option<Row>],
-    first: &[Option<&Row>],
+    first_images: &[Option<&Row>],
 ) -> Vec<Dirty> {
     // The original key of each moved row, by its final key.
     let mut origin: BTreeMap<usize, usize> = BTreeMap::new();
     for change in &record.changes {
         if let Some(to) = change.moved_to {
             let from = change.row as usize;
-            let begun = origin.remove(&from).unwrap_or(from);
-            origin.insert(to as usize, begun);
+            let original = origin.remove(&from).unwrap_or(from);
+            origin.insert(to as usize, original);
         }
     }
-    let gone = |(to, from): (usize, usize)| {
+    let mut vanished = Vec::new();
+    for (to, from) in origin {
         let row_entry = &record.rows[to];
 
         // The row existed before the branch, which has left it at the new key and left the old key free. If the old key is still
         // free, the ordinary check takes the missing row at the new key for restored.
-        let left = row_entry.after.is_some() && record.rows[from].after.is_none() && first[from].is_some();
-        (left && current[to].is_none() && current[from].is_none())
-            .then(|| describe(&tables[row_entry.table as usize], row_entry, None))
-    };
-    origin.into_iter().filter_map(gone).collect()
+        let was_left_at_new_key =
+            row_entry.after.is_some() && record.rows[from].after.is_none() && first_images[from].is_some();
+        if was_left_at_new_key && current[to].is_none() && current[from].is_none() {
+            vanished.push(describe(&tables[row_entry.table as usize], row_entry, None));
+        }
+    }
+    vanished
 }
 
 /// MySQL: the UPDATE that writes these columns of a restored row once more, because a trigger may have set them during the undo.
@@ -329,8 +338,8 @@ pub fn apart<'r>(
     let mut between = from.clone().into_owned();
     for column in unique_columns(table) {
         // Only a column that gets another non-NULL value can conflict.
-        let gets = from.0[column] != to.0[column] && to.0[column].is_some();
-        if gets && nullable.get(column) == Some(&true) {
+        let gets_other_value = from.0[column] != to.0[column] && to.0[column].is_some();
+        if gets_other_value && nullable.get(column) == Some(&true) {
             between.0[column] = None;
         }
     }
@@ -347,7 +356,11 @@ pub fn recreated<'r>(record: &UndoRecord, tables: &[Table], whole: &Step<'r>) ->
     // `derived` has the keys on expressions and generated columns. Such a unique index may use any column. A key that `links`
     // belongs to a foreign key, and does not count.
     let has_expression = table.derived.iter().any(|index| !index.links());
-    (has_expression || unique_columns(table).any(|column| from.0[column] != to.0[column])).then_some(())?;
+    let may_change_unique_value =
+        has_expression || unique_columns(table).any(|column| from.0[column] != to.0[column]);
+    if !may_change_unique_value {
+        return None;
+    }
     let part = |from, to| Step::new(vec![at], from, to);
     Some([part(Some(from.clone()), None)?, part(None, Some(to.clone()))?])
 }

@@ -7,7 +7,7 @@
 //! For example, inserting an order of customer 7 locks `exists (id)` with the value 7 in `customers`. Its bytes differ from those
 //! of the customer's row key, because the two sides of a foreign key may have different types.
 
-use super::{mysql, postgres};
+use super::{Compared, mysql, postgres};
 use atone_sql::table::{ColumnKind, Key, KeyBytes, KeyPart, Table};
 
 /// The name and bytes of each [referenced key](atone_sql::table::referenced_key) that has only columns of the row key. The result
@@ -25,7 +25,7 @@ pub fn existence_keys<'t>(table: &'t Table, row_key: &[u8]) -> Vec<(&'t str, Vec
                     None => bytes.push_value(value),
                 },
                 // `true` selects the encoding of a foreign key's values.
-                kind => mysql::push_part(&mut bytes, kind, value, true),
+                kind => mysql::push_part(&mut bytes, kind, value, Compared::AcrossForeignKey),
             }
         }
         Some(bytes.as_slice().to_vec())

@@ -9,7 +9,7 @@
 //! created on PostgreSQL. `UndoRecord` has the details.
 
 use super::reader::Reader;
-use super::{Change, CounterTable, DecodeError, Environment, Shape, UndoRecord, migrate};
+use super::{Change, CounterTable, DecodeError, Environment, RowEntry, Shape, UndoRecord, migrate};
 use atone_sql::table::Row;
 use lz4_flex::block::get_maximum_output_size;
 use std::cell::RefCell;
@@ -40,7 +40,7 @@ pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> 
             // A column's type is stored as a number and a text, such as the name of a character set. The text may be empty.
             let (code, charset) = column.kind.code();
             w.text(&column.name);
-            w.0.push(code);
+            w.byte(code);
             w.text(charset);
         });
         w.list(&shape.key, |w, column| w.number(*column));
@@ -55,8 +55,10 @@ pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> 
     body.list(&record.changes, |w, change| {
         w.number(change.row);
         w.row(change.before.as_ref());
-        w.0.push(u8::from(change.moved_to.is_some()));
-        change.moved_to.iter().for_each(|to| w.number(*to));
+        w.flag(change.moved_to.is_some());
+        if let Some(to) = change.moved_to {
+            w.number(to);
+        }
     });
     body.list(&record.orphans, |w, row| w.number(*row));
     body.list(&record.counters, |w, counters| {
@@ -73,12 +75,12 @@ pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> 
         w.text(value);
     });
     body.list(&Vec::from_iter(&environment.computed), |w, (inputs, results)| {
-        w.0.extend(inputs.to_le_bytes());
-        w.0.extend(results.to_le_bytes());
+        w.digest(**inputs);
+        w.digest(**results);
     });
 
     // Add the header. The body is compressed if that makes it smaller.
-    let body = body.0;
+    let Writer(body) = body;
     let stored_form = |flag: u8, stored: &[u8]| {
         let mut bytes = Vec::with_capacity(HEADER + stored.len());
         bytes.extend([VERSION, flag]);
@@ -140,7 +142,10 @@ pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeEr
         _ => migrate::record(&mut reader, version).map(|record| (record, Environment::default())),
     };
     let (record, environment) = read.filter(|_| reader.0.is_empty()).ok_or(damaged("malformed body"))?;
-    consistent(&record).then_some((record, environment)).ok_or(damaged("inconsistent body"))
+    if !consistent(&record) {
+        return Err(damaged("inconsistent body"));
+    }
+    Ok((record, environment))
 }
 
 /// The length of the body, as the header gives it.
@@ -150,36 +155,59 @@ pub(super) fn claimed_size(bytes: &[u8]) -> Option<usize> {
 
 /// Whether every index is in range and every row has its table's columns.
 fn consistent(record: &UndoRecord) -> bool {
-    let fits =
-        |row: &Option<Row>, shape: &Shape| row.as_ref().is_none_or(|r| r.0.len() == shape.columns.len());
-    let shape_of = |row: u32| record.rows.get(row as usize).and_then(|r| record.tables.get(r.table as usize));
-    let shapes = record.tables.iter().all(|s| s.key.iter().all(|k| (*k as usize) < s.columns.len()));
-    let rows = record.rows.iter().all(|r| {
-        record.tables.get(r.table as usize).is_some_and(|s| fits(&r.after, s) && r.key.len() == s.key.len())
-    });
-    // A *move* is an UPDATE of the key. It leads from one entry of `rows` to another of the same table, and has a before image.
-    let moves = |c: &Change| {
-        let table = |row: u32| record.rows.get(row as usize).map(|r| r.table);
-        c.moved_to.is_none_or(|to| to != c.row && table(to) == table(c.row) && c.before.is_some())
-    };
-    let has_own_rows = |counters: &CounterTable| {
-        let is_own =
-            |row: &u32| record.rows.get(*row as usize).is_some_and(|row| row.table == counters.table);
-        (counters.table as usize) < record.tables.len() && counters.rows.iter().all(is_own)
-    };
-    let changes = record.changes.iter();
-    shapes
-        && record.counters.iter().all(has_own_rows)
-        && rows
+    let has_key_in_range =
+        |shape: &Shape| shape.key.iter().all(|column| (*column as usize) < shape.columns.len());
+    record.tables.iter().all(|shape| has_key_in_range(shape))
+        && record.counters.iter().all(|counters| are_counters_consistent(record, counters))
+        && record.rows.iter().all(|row| is_row_consistent(record, row))
         && record.orphans.iter().all(|row| (*row as usize) < record.rows.len())
-        && changes.clone().all(|c| shape_of(c.row).is_some_and(|s| fits(&c.before, s)))
-        && changes.clone().all(moves)
+        && record.changes.iter().all(|change| is_change_consistent(record, change))
+}
+
+/// Whether the table exists, and the listed rows are its own.
+fn are_counters_consistent(record: &UndoRecord, counters: &CounterTable) -> bool {
+    let is_own = |row: &u32| record.rows.get(*row as usize).is_some_and(|row| row.table == counters.table);
+    (counters.table as usize) < record.tables.len() && counters.rows.iter().all(is_own)
+}
+
+fn is_row_consistent(record: &UndoRecord, row: &RowEntry) -> bool {
+    let Some(shape) = record.tables.get(row.table as usize) else { return false };
+    has_all_columns(row.after.as_ref(), shape) && row.key.len() == shape.key.len()
+}
+
+fn is_change_consistent(record: &UndoRecord, change: &Change) -> bool {
+    let Some(row) = record.rows.get(change.row as usize) else { return false };
+    let Some(shape) = record.tables.get(row.table as usize) else { return false };
+    if !has_all_columns(change.before.as_ref(), shape) {
+        return false;
+    }
+
+    // An UPDATE of the key leads from one entry of `rows` to another of the same table, and has a before image.
+    let Some(moved_to) = change.moved_to else { return true };
+    let stays_in_table = record.rows.get(moved_to as usize).is_some_and(|target| target.table == row.table);
+    moved_to != change.row && stays_in_table && change.before.is_some()
+}
+
+fn has_all_columns(image: Option<&Row>, shape: &Shape) -> bool {
+    image.is_none_or(|row| row.0.len() == shape.columns.len())
 }
 
 /// Writes the parts of a body. Bytes and lists follow their length, and a flag byte precedes what may be absent.
 struct Writer(Vec<u8>);
 
 impl Writer {
+    fn byte(&mut self, byte: u8) {
+        self.0.push(byte);
+    }
+
+    fn flag(&mut self, is_present: bool) {
+        self.byte(u8::from(is_present));
+    }
+
+    fn digest(&mut self, digest: u64) {
+        self.0.extend(digest.to_le_bytes());
+    }
+
     fn number(&mut self, number: u32) {
         self.0.extend(number.to_le_bytes());
     }
@@ -199,10 +227,10 @@ impl Writer {
     }
 
     fn row(&mut self, row: Option<&Row>) {
-        self.0.push(u8::from(row.is_some()));
+        self.flag(row.is_some());
         if let Some(row) = row {
             self.list(&row.0, |w, value| {
-                w.0.push(u8::from(value.is_some()));
+                w.flag(value.is_some());
                 if let Some(value) = value {
                     w.bytes(value);
                 }

@@ -44,7 +44,7 @@ pub struct DeclaredColumns {
 }
 
 /// The indexes of a table's columns, by their part in the undo of a counter update.
-struct Places {
+struct ColumnRoles {
     /// The counters, as the record names them.
     counters: Vec<usize>,
     /// The ignored columns, as the record names them.
@@ -77,22 +77,23 @@ impl UndoRecord {
 
         // For each table with counters, find its columns by their names, and rebase the rows that got only counter updates.
         for counters in std::mem::take(&mut self.counters) {
-            let (shape, now) = (&self.tables[counters.table as usize], declared(counters.table as usize));
-            let [columns, ignored, shared, versions] =
-                [&counters.columns, &counters.ignored, &now.shared, &now.versions].map(|names| {
-                    Vec::from_iter(
-                        (0..shape.columns.len()).filter(|at| names.contains(&shape.columns[*at].name)),
-                    )
-                });
-            let places = Places { counters: columns, ignored, shared, versions };
+            let shape = &self.tables[counters.table as usize];
+            let declared_now = declared(counters.table as usize);
+            let roles = ColumnRoles {
+                counters: indexes_of(shape, &counters.columns).collect(),
+                ignored: indexes_of(shape, &counters.ignored).collect(),
+                shared: indexes_of(shape, &declared_now.shared).collect(),
+                versions: indexes_of(shape, &declared_now.versions).collect(),
+            };
 
             // Only the first change of each row is kept, since it has the image from before the branch.
             let mut seen = BTreeSet::new();
             self.changes.retain(|change| !counters.rows.contains(&change.row) || seen.insert(change.row));
             for change in self.changes.iter_mut().filter(|change| counters.rows.contains(&change.row)) {
-                let (row, now) = (&mut self.rows[change.row as usize], &current[change.row as usize]);
+                let row = &mut self.rows[change.row as usize];
+                let now = &current[change.row as usize];
                 if let (Some(before), Some(after), Some(now)) = (&mut change.before, &mut row.after, now) {
-                    places.rebase(shape, [before, after], now).map_err(|column| {
+                    roles.rebase(shape, before, after, now).map_err(|column| {
                         format!(
                             "the counter {column} of {}.{} row {} would be out of range",
                             shape.schema, shape.name, row.shown
@@ -130,16 +131,15 @@ impl UndoRecord {
                     continue;
                 };
 
-                // `Places::rebase` handles the versions of counter updates, and a row without a net change gets no reverse
+                // `ColumnRoles::rebase` handles the versions of counter updates, and a row without a net change gets no reverse
                 // statement.
                 if row.table as usize != table || is_counter_update || before == after {
                     continue;
                 }
-                for (at, column) in
-                    shape.columns.iter().enumerate().filter(|(_, column)| names.contains(&column.name))
-                {
+                for at in indexes_of(shape, &names) {
                     // A column at the end of its range keeps its value.
-                    let next = now.0[at].as_deref().and_then(|now| next_version(&column.kind, now));
+                    let next =
+                        now.0[at].as_deref().and_then(|now| next_version(&shape.columns[at].kind, now));
                     before.0[at] = next.map(Datum::from).or_else(|| now.0[at].clone());
                 }
             }
@@ -149,7 +149,7 @@ impl UndoRecord {
     /// Gives the after images of one table their rows' `current` values in these columns, so that those are not compared.
     fn ignore(&mut self, table: u32, columns: &[String], current: &[Option<Row>]) {
         let shape = &self.tables[table as usize];
-        for at in (0..shape.columns.len()).filter(|at| columns.contains(&shape.columns[*at].name)) {
+        for at in indexes_of(shape, columns) {
             for (row, now) in self.rows.iter_mut().zip(current).filter(|(row, _)| row.table == table) {
                 if let (Some(after), Some(now)) = (&mut row.after, now) {
                     after.0[at].clone_from(&now.0[at]);
@@ -159,40 +159,54 @@ impl UndoRecord {
     }
 }
 
-impl Places {
+/// The indexes of the table's columns that have one of these names.
+fn indexes_of(shape: &Shape, names: &[String]) -> impl Iterator<Item = usize> {
+    (0..shape.columns.len()).filter(|at| names.contains(&shape.columns[*at].name))
+}
+
+impl ColumnRoles {
     /// Rebases the images of one row. The error is the name of a counter whose value would not fit.
-    fn rebase<'s>(&self, shape: &'s Shape, [before, after]: [&mut Row; 2], now: &Row) -> Result<(), &'s str> {
-        // Whether the branch has a net change in any counter of this row.
-        let adds = self.counters.iter().any(|at| before.0[*at] != after.0[*at]);
+    fn rebase<'s>(
+        &self,
+        shape: &'s Shape,
+        before: &mut Row,
+        after: &mut Row,
+        now: &Row,
+    ) -> Result<(), &'s str> {
+        let has_changed_counter = self.counters.iter().any(|at| before.0[*at] != after.0[*at]);
 
         // The branch has set only ignored columns, and nobody has changed the row since. The ordinary undo restores it.
-        if !adds && after == now {
+        if !has_changed_counter && after == now {
             return Ok(());
         }
         for (at, column) in shape.columns.iter().enumerate() {
-            let (old, new, now) = (before.0[at].as_deref(), after.0[at].as_deref(), now.0[at].as_deref());
+            let old = before.0[at].as_deref();
+            let new = after.0[at].as_deref();
+            let now = now.0[at].as_deref();
             let is_counter = self.counters.contains(&at);
+            let is_left_to_others = old == new && (is_counter || self.shared.contains(&at));
 
-            // Decide what the undo must leave in this column. `old` and `new` are its values before and after the branch. An
-            // ignored column keeps its current value, and so does a counter or shared column that the branch has left alone. If
-            // such a column is a version, it advances instead, provided that the undo changes a counter. A counter that others
-            // have changed since becomes `now - (new - old)`.
-            let restored = match new {
-                _ if self.ignored.contains(&at)
-                    || old == new && (is_counter || self.shared.contains(&at)) =>
-                {
-                    let version = now.filter(|_| adds && self.versions.contains(&at));
-                    version.and_then(|now| next_version(&column.kind, now)).or(now.map(Vec::from))
-                }
-                Some(new) if is_counter && now != Some(new) => {
-                    Some(without_change(&column.kind, [now, old], new).ok_or(&*column.name)?)
-                }
+            // Decide what the undo must leave in this column.
+            let restored = if self.ignored.contains(&at) || is_left_to_others {
+                // It keeps its current value. A version advances instead, provided that the undo changes a counter.
+                let advances = has_changed_counter && self.versions.contains(&at);
+                let advanced =
+                    if advances { now.and_then(|now| next_version(&column.kind, now)) } else { None };
+                advanced.or(now.map(Vec::from))
+            } else if is_counter
+                && let Some(new) = new
+                && now != Some(new)
+            {
+                // Others have changed the counter since, so it becomes `now - (new - old)`.
+                Some(without_change(&column.kind, [now, old], new).ok_or(&*column.name)?)
+            } else {
                 // It is as the branch left it, or is compared as usual.
-                Some(_) | None => continue,
+                continue;
             };
 
             // The undo then finds the after image that it expects, and writes `restored`.
-            (before.0[at], after.0[at]) = (restored.map(Datum::from), now.map(Datum::from));
+            before.0[at] = restored.map(Datum::from);
+            after.0[at] = now.map(Datum::from);
         }
         Ok(())
     }

@@ -37,11 +37,16 @@ impl UndoRecord {
 
         // Put the values to keep into each before image of the row, and make its current state the after image.
         for (row, (changes, now)) in changes_of.iter().zip(current).enumerate() {
-            let Some(now) = now.as_ref().filter(|_| !moved.contains(&row)) else { continue };
+            if moved.contains(&row) {
+                continue;
+            }
+            let Some(now) = now else { continue };
             let Some(values) = self.values_to_keep(row, changes, now, shared) else { continue };
             for change in changes {
                 let Some(before) = &mut self.changes[*change].before else { continue };
-                values.iter().for_each(|(column, value)| before.0[*column].clone_from(value));
+                for (column, value) in &values {
+                    before.0[*column].clone_from(value);
+                }
             }
             self.rows[row].after = Some(now.clone());
         }
@@ -59,27 +64,36 @@ impl UndoRecord {
         let entry = &self.rows[row];
 
         // The row must differ from its after image and have a key, and the branch must have neither deleted nor inserted it.
-        let after = entry.after.as_ref().filter(|after| *after != now && !entry.key.is_empty())?;
+        let after = entry.after.as_ref()?;
+        if after == now || entry.key.is_empty() {
+            return None;
+        }
         let befores: Vec<&Row> =
             changes.iter().map(|change| self.changes[*change].before.as_ref()).collect::<Option<_>>()?;
         // A row that is as before the branch needs no undo.
-        let first = befores.first().filter(|first| **first != now)?;
+        let first = *befores.first()?;
+        if first == now {
+            return None;
+        }
 
-        let (shape, shared) = (&self.tables[entry.table as usize], &shared[entry.table as usize]);
-        let value = |column: usize| {
+        let shape = &self.tables[entry.table as usize];
+        let shared = &shared[entry.table as usize];
+        let mut values = Vec::new();
+        for column in (0..now.0.len()).filter(|column| now.0[*column] != after.0[*column]) {
             let is_untouched = befores.iter().all(|before| before.0[column] == after.0[column]);
-            if is_untouched || shared.automatic.contains(&column) {
-                return Some(now.0[column].clone());
-            } else if !shared.quantities.contains(&column) {
+            let value = if is_untouched || shared.automatic.contains(&column) {
+                now.0[column].clone()
+            } else if shared.quantities.contains(&column) {
+                // A quantity becomes `now - (new - old)`. A NULL in any of the three is a conflict.
+                let old = first.0[column].as_deref()?;
+                let new = after.0[column].as_deref()?;
+                let now = now.0[column].as_deref()?;
+                Some(Datum::from(without_change(&shape.columns[column].kind, [Some(now), Some(old)], new)?))
+            } else {
                 return None;
-            }
-
-            // A quantity becomes `now - (new - old)`. A NULL in any of the three is a conflict.
-            let [old, new, now] = [*first, after, now].map(|image| image.0[column].as_deref());
-            without_change(&shape.columns[column].kind, [Some(now?), Some(old?)], new?)
-                .map(|sum| Some(Datum::from(sum)))
-        };
-        let differing = (0..now.0.len()).filter(|column| now.0[*column] != after.0[*column]);
-        differing.map(|column| Some((column, value(column)?))).collect()
+            };
+            values.push((column, value));
+        }
+        Some(values)
     }
 }

@@ -54,16 +54,16 @@ impl UndoRecord {
     /// The expected state of each row after the undo, in the order of `rows`: its first before image. `None` if the row did not
     /// exist.
     pub fn first_images(&self) -> Vec<Option<&Row>> {
-        // The changes are walked backwards, so the earliest wins. The outer `None` is a row without a change, and `Some(None)` is
-        // a key that was free, such as the new key of a row whose key an UPDATE has changed (`moved_to`).
-        let mut first = vec![None; self.rows.len()];
+        // The changes are walked backwards, so the earliest wins. A row without a change keeps its after image.
+        let mut first: Vec<Option<&Row>> = self.rows.iter().map(|row| row.after.as_ref()).collect();
         for change in self.changes.iter().rev() {
-            first[change.row as usize] = Some(change.before.as_ref());
+            first[change.row as usize] = change.before.as_ref();
+            // The new key of a moved row was free.
             if let Some(to) = change.moved_to {
-                first[to as usize] = Some(None);
+                first[to as usize] = None;
             }
         }
-        self.rows.iter().zip(first).map(|(row, first)| first.unwrap_or(row.after.as_ref())).collect()
+        first
     }
 
     /// The effect on each row, in the order of [`Self::rows`].
@@ -84,8 +84,9 @@ impl UndoRecord {
             let Some(before) = effect.hidden() else { continue };
             match (&effect.row.after, &mut changed[effect.row.table as usize]) {
                 (Some(after), Some(changed)) => {
-                    let values = changed.iter_mut().zip(before.0.iter().zip(&after.0));
-                    values.for_each(|(changed, (before, after))| *changed |= before != after);
+                    for (changed, (before, after)) in changed.iter_mut().zip(before.0.iter().zip(&after.0)) {
+                        *changed |= before != after;
+                    }
                 }
                 (_, changed) => *changed = None,
             }
@@ -95,8 +96,8 @@ impl UndoRecord {
                 let columns = table.columns.iter().zip(changed).filter(|(_, changed)| *changed);
                 Vec::from_iter(columns.map(|(column, _)| column.name.clone()))
             });
-            (!columns.as_ref().is_some_and(Vec::is_empty))
-                .then(|| (format!("{}.{}", table.schema, table.name), columns))
+            let hides_nothing = columns.as_ref().is_some_and(Vec::is_empty);
+            if hides_nothing { None } else { Some((format!("{}.{}", table.schema, table.name), columns)) }
         })
     }
 }

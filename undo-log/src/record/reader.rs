@@ -75,8 +75,12 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn counters(&mut self) -> Option<CounterTable> {
-        let (table, columns, ignored) = (self.number()?, self.list(Self::text)?, self.list(Self::text)?);
-        Some(CounterTable { table, columns, ignored, rows: self.list(Self::number)?.into_iter().collect() })
+        Some(CounterTable {
+            table: self.number()?,
+            columns: self.list(Self::text)?,
+            ignored: self.list(Self::text)?,
+            rows: self.list(Self::number)?.into_iter().collect(),
+        })
     }
 
     /// Reads a column: its name, the code of its kind, and a text. That text is the character set or the name of the type, for

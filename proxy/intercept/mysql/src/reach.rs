@@ -42,27 +42,28 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
     let Some(names) = sql.plan.names() else { return Ok(SideEffect::Writes) };
 
     // Without a call, only a view could hide a write or a lock.
-    let by_view = names.called.is_empty();
-    if by_view && (names.all.is_empty() || !link.mysql.catalog.had_writing_views()) {
+    let has_no_call = names.called.is_empty();
+    if has_no_call && (names.all.is_empty() || !link.mysql.catalog.had_writing_views()) {
         return Ok(SideEffect::Nothing);
     }
 
     // If the catalog cannot be read, a call counts as a write. A read without one goes on, so that reads continue while the
     // service account is disconnected.
-    let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
+    let if_catalog_fails = if has_no_call { SideEffect::Nothing } else { SideEffect::Writes };
 
-    // With `None` the default schema is unknown, and with `false` a cached list may be used.
-    let Ok(mut writers) = link.mysql.writers(names, None, false).await else {
-        return Ok(unknown);
+    // The default schema is not known yet.
+    let must_be_fresh = false;
+    let Ok(mut writers) = link.mysql.writers(names, None, must_be_fresh).await else {
+        return Ok(if_catalog_fails);
     };
     // The session's default schema may cost a query. So it is read only if the statement has the name of a view that calls a
     // function or locks rows.
     let mut schema = None;
     if writers.named(names) {
         schema = link.settings().await?.lowercase_schema().map(str::to_owned);
-        match link.mysql.writers(names, schema.as_deref(), false).await {
+        match link.mysql.writers(names, schema.as_deref(), must_be_fresh).await {
             Ok(now) => writers = now,
-            Err(_) => return Ok(unknown),
+            Err(_) => return Ok(if_catalog_fails),
         }
     }
 
@@ -105,7 +106,7 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
     let own = link.sql_under(&statement.sql, settings);
     let executes = own.plan.starts_with(&["EXECUTE"]);
     let prepared = executed_in(link, &own.plan, settings);
-    let dynamic = executes && prepared.is_none() || own.plan.starts_with(&["BINLOG"]);
+    let dynamic = (executes && prepared.is_none()) || own.plan.starts_with(&["BINLOG"]);
     let (sql, schema) = prepared.unwrap_or((own, &settings.schema));
 
     // The names tell nothing if the SQL that runs is unknown, if the lexer may misread the text in a double-byte character set,
@@ -143,10 +144,15 @@ async fn reach_without_query(link: &Link, sql: &Sql) -> Reach {
     // The settings are unknown, so the text must mean the same in every character set and `sql_mode`. The *context* has the
     // session's default schema. It is known only if no statement may have changed it since the last query for the settings, since
     // each such statement starts a new *epoch*.
-    let is_plain = sql.text().is_ascii() && same_in_any_mode(sql.text());
-    let known = (plan.is_write() || plan.starts_with(&["SELECT"])) && is_plain;
-    let context = link.settings.context(link.settings.epochs().context).filter(|_| known);
-    let (Some(context), Some(names)) = (context, plan.names()) else { return Reach::Everything };
+    let lexes_alike = sql.text().is_ascii() && same_in_any_mode(sql.text());
+    let can_be_judged = (plan.is_write() || plan.starts_with(&["SELECT"])) && lexes_alike;
+    if !can_be_judged {
+        return Reach::Everything;
+    }
+    let Some(context) = link.settings.context(link.settings.epochs().context) else {
+        return Reach::Everything;
+    };
+    let Some(names) = plan.names() else { return Reach::Everything };
     let schema = context.schema.as_ref().map(|schema| schema.to_lowercase());
     link.mysql.reach(names, schema.as_deref(), only_deletes(plan)).await
 }

@@ -9,7 +9,7 @@
 //! more.
 
 use super::{
-    link::{End, Link},
+    link::{End, Link, NamedStatement},
     plan::{Plan, Sql},
     settings::Settings,
 };
@@ -19,7 +19,6 @@ use atone_sql::{
     mysql::sql::tokens,
     token::{Cursor, Kind},
 };
-use bytes::Bytes;
 
 /// Records the statement if it is a PREPARE.
 pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End> {
@@ -30,17 +29,19 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     // Lex the text as the server will, which may depend on settings such as NO_BACKSLASH_ESCAPES.
     let sql = Box::pin(link.certain_sql(sql)).await?;
 
-    // `what` is the statement's text, if that is one string literal. If the PREPARE itself cannot be read, it may have redefined
+    // `prepared_text` is the statement's text, if that is one string literal. If the PREPARE itself cannot be read, it may have redefined
     // any name.
     match sql.plan.prepares().filter(|_| sql.is_readable()) {
-        Some((name, what)) => {
+        Some((name, prepared_text)) => {
             // The text counts as known only under the settings that it is prepared with. A connection pool sends USE or SET
             // before each use, which starts a new epoch but usually changes nothing. So the settings are read now, to compare
             // them later.
-            if what.is_some() && link.settings.current().is_none() && !link.state.is_tracked() {
+            if prepared_text.is_some() && link.settings.current().is_none() && !link.state.is_tracked() {
                 Box::pin(link.settings()).await?;
             }
-            link.statements.name_defined(name, what.map(|what| (link.settings.epochs().context, what.into())))
+            let epoch = link.settings.epochs().context;
+            link.statements
+                .name_defined(name, prepared_text.map(|text| NamedStatement { epoch, text: text.into() }))
         }
         None => link.statements.forget_names(),
     }
@@ -53,7 +54,7 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
 /// For example, `EXECUTE s USING @id` runs `SELECT … WHERE id = ?`. If `@id` is 7, `with_values` gets `SELECT … WHERE id = 7`.
 pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), End> {
     link.statements.with_values = None;
-    let Some((epoch, text)) = named_text(link, plan).cloned() else { return Ok(()) };
+    let Some(NamedStatement { epoch, text }) = named_statement(link, plan).cloned() else { return Ok(()) };
     let (Ok(execute), Ok(prepared)) = (plan.outline(), tokens(&text, plan.mode())) else { return Ok(()) };
 
     // The variables follow the three tokens `EXECUTE name USING`.
@@ -98,7 +99,7 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
         };
         filled.splice(parameter.span(), literal.bytes());
     }
-    link.statements.with_values = Some((epoch, filled.into()));
+    link.statements.with_values = Some(NamedStatement { epoch, text: filled.into() });
     Ok(())
 }
 
@@ -113,8 +114,11 @@ pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
 /// The SQL that an EXECUTE runs, if it was prepared under the current schema and `sql_mode`. Its text must also have the same
 /// tokens in every `sql_mode` (`same_in_any_mode`).
 pub(crate) fn executed_sql(link: &Link, plan: &Plan) -> Option<Sql> {
-    let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
-    link.settings.is_current(*then).then(|| link.read_sql(text.clone()))
+    let NamedStatement { epoch, text } = named_statement(link, plan)?;
+    if !same_in_any_mode(text) || !link.settings.is_current(*epoch) {
+        return None;
+    }
+    Some(link.read_sql(text.clone()))
 }
 
 /// Like `executed_sql`, but also for a statement of an earlier epoch whose settings are known. It returns the default schema that
@@ -124,20 +128,26 @@ pub(crate) fn executed_in<'a>(
     plan: &Plan,
     now: &'a Settings,
 ) -> Option<(Sql, &'a Option<String>)> {
-    let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
+    let NamedStatement { epoch, text } = named_statement(link, plan)?;
+    if !same_in_any_mode(text) {
+        return None;
+    }
     let schema =
-        if link.settings.is_current(*then) { &now.schema } else { &link.settings.context(*then)?.schema };
+        if link.settings.is_current(*epoch) { &now.schema } else { &link.settings.context(*epoch)?.schema };
     Some((link.frontend.plans.read(text.clone(), Some(now)), schema))
 }
 
 /// The SQL that an EXECUTE names, whatever it was prepared under. For any other statement, its own.
 pub(crate) fn named_or_own(link: &Link, sql: &Sql) -> Sql {
-    named_text(link, &sql.plan).map_or_else(|| sql.clone(), |(_, text)| link.read_sql(text.clone()))
+    match named_statement(link, &sql.plan) {
+        Some(named) => link.read_sql(named.text.clone()),
+        None => sql.clone(),
+    }
 }
 
-/// The context epoch and text of the statement that an EXECUTE names. The text has the values of its variables, if
+/// The statement that an EXECUTE names. Its text has the values of its variables, if
 /// `read_arguments` has read them.
-fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
+fn named_statement<'a>(link: &'a Link, plan: &Plan) -> Option<&'a NamedStatement> {
     let name = plan.executes()?;
     link.statements.with_values.as_ref().or_else(|| link.statements.named(&name))
 }
@@ -146,5 +156,5 @@ fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
 /// triggers can neither commit nor prepare.
 pub(crate) fn stays_within(link: &Link, plan: &Plan) -> bool {
     let verbs = ["SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "DO", "SHOW", "EXPLAIN"];
-    starts_with(named_text(link, plan).map_or(plan.text(), |(_, prepared)| prepared), &verbs)
+    starts_with(named_statement(link, plan).map_or(plan.text(), |named| &named.text), &verbs)
 }

@@ -63,9 +63,9 @@ pub fn compares_exactly(literal: &str) -> bool {
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let Some(text) = literal.strip_prefix('\'') else { return is_digits(literal) || literal == "NULL" };
     // Only the start of a string that can be read as a number matters.
-    let number = &text[..text
-        .find(|c: char| !c.is_ascii_digit() && !c.is_ascii_whitespace() && !"+-.eE".contains(c))
-        .unwrap_or(text.len())];
+    let may_be_in_number = |c: char| c.is_ascii_digit() || c.is_ascii_whitespace() || "+-.eE".contains(c);
+    let number_end = text.find(|c| !may_be_in_number(c)).unwrap_or(text.len());
+    let number = &text[..number_end];
     let has_exponent = number.contains(['e', 'E']) && number.contains(|c: char| c.is_ascii_digit());
     !text.contains('\\')
         && !has_exponent
@@ -139,10 +139,10 @@ fn typed_value(table: &Table, column: &ReadColumn<'_>, value: Option<&Datum>) ->
         (ColumnKind::Labels(_), _) => {
             // Turn the number back into its labels. `labels` ends with the type's closing parenthesis, which closes the call. The
             // catalog escapes a label by the rules of one `sql_mode`, so only plain labels are accepted.
-            let (name, labels) = column
-                .full_type
-                .split_once('(')
-                .filter(|(_, labels)| labels.is_ascii() && !labels.contains(['\\', '?']))?;
+            let (name, labels) = column.full_type.split_once('(')?;
+            if !labels.is_ascii() || labels.contains(['\\', '?']) {
+                return None;
+            }
             if name == "set" {
                 format!("MAKE_SET({literal}, {labels}")
             } else {
@@ -181,15 +181,19 @@ impl RowKey {
             let column = &table.columns[part.column];
 
             // These kinds have a literal that finds its row in any session. A TIMESTAMP, for example, depends on the time zone.
-            let is_exact = matches!(
-                column.kind,
+            let is_exact = match column.kind {
                 ColumnKind::Number
-                    | ColumnKind::Text(_)
-                    | ColumnKind::Binary
-                    | ColumnKind::Temporal
-                    | ColumnKind::Name
-            ) || matches!(column.kind, ColumnKind::Char(_)) && !context.pads_char;
-            let literal = comparable(table, part.column, literal(&column.kind, value).filter(|_| is_exact)?);
+                | ColumnKind::Text(_)
+                | ColumnKind::Binary
+                | ColumnKind::Temporal
+                | ColumnKind::Name => true,
+                ColumnKind::Char(_) => !context.pads_char,
+                _ => false,
+            };
+            if !is_exact {
+                return None;
+            }
+            let literal = comparable(table, part.column, literal(&column.kind, value)?);
             equalities.push(format!("{} = {literal}", identifier(&column.name)));
             literals.push(literal);
         }
@@ -228,38 +232,19 @@ pub fn committed_rows(
     // A row with an image and no changed columns was deleted.
     let has_deleted_row = rows.iter().any(|row| row.image.is_some() && row.changed.is_none());
 
-    // Build the select list for the table's own rows. A column that no row has changed stays a plain column. With a deleted row,
-    // the union makes an expression of every column.
+    // Build the select list for the table's own rows.
     let mut items = Vec::new();
     for column in columns {
-        let name = identifier(&table.columns[column.index].name);
-        let mut cases = String::new();
-        let mut changed_keys = Vec::new();
-        for (row, key) in rows.iter().zip(&keys).filter(|_| !has_deleted_row) {
-            if let (Some(image), Some(changed)) = (&row.image, &row.changed)
-                && changed.contains(&column.index)
-            {
-                let value = typed_value(table, column, image.0[column.index].as_ref())?;
-                cases += &format!("WHEN {} THEN {value} ", key.condition);
-                changed_keys.push(key);
+        let item = if has_deleted_row {
+            // The union makes an expression of every column.
+            if !is_safe_as_expression(table, column, context) {
+                return None;
             }
-        }
-
-        if cases.is_empty() && !has_deleted_row {
-            items.push(name);
-            continue;
-        }
-
-        // The column becomes an expression, so give up if the read does more with it than is safe.
-        widest_use(table, column, context).filter(|widest| column.used <= *widest)?;
-        let own = own_value(table, column);
-        items.push(match prefilter(table, &changed_keys) {
-            _ if cases.is_empty() => format!("{own} AS {name}"),
-            Some(may_be_changed) => {
-                format!("CASE WHEN {may_be_changed} THEN CASE {cases}ELSE {own} END ELSE {own} END AS {name}")
-            }
-            None => format!("CASE {cases}ELSE {own} END AS {name}"),
-        });
+            format!("{} AS {}", own_value(table, column), identifier(&table.columns[column.index].name))
+        } else {
+            column_with_old_values(table, column, rows, &keys, context)?
+        };
+        items.push(item);
     }
     let mut query = format!("SELECT {} FROM {} {}", select_list(items), qualified_name(table), context.hints);
 
@@ -283,6 +268,47 @@ pub fn committed_rows(
         query += &format!(" UNION ALL {}", rows_of_images(table, columns, &images)?);
     }
     Some(query)
+}
+
+/// Whether the read does no more with the column than is safe once it has become an expression.
+fn is_safe_as_expression(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) -> bool {
+    widest_use(table, column, context).is_some_and(|widest| column.used <= widest)
+}
+
+/// The select item for a column, with its committed value in each of the `rows` whose update has changed it. A column that no row has
+/// changed stays a plain column. `keys` has the key of each row.
+fn column_with_old_values(
+    table: &Table,
+    column: &ReadColumn<'_>,
+    rows: &[OldRow],
+    keys: &[RowKey],
+    context: ReadContext<'_>,
+) -> Option<String> {
+    let name = identifier(&table.columns[column.index].name);
+    let mut cases = String::new();
+    let mut changed_keys = Vec::new();
+    for (row, key) in rows.iter().zip(keys) {
+        if let (Some(image), Some(changed)) = (&row.image, &row.changed)
+            && changed.contains(&column.index)
+        {
+            let value = typed_value(table, column, image.0[column.index].as_ref())?;
+            cases += &format!("WHEN {} THEN {value} ", key.condition);
+            changed_keys.push(key);
+        }
+    }
+    if cases.is_empty() {
+        return Some(name);
+    }
+    if !is_safe_as_expression(table, column, context) {
+        return None;
+    }
+    let own = own_value(table, column);
+    Some(match prefilter(table, &changed_keys) {
+        Some(may_be_changed) => {
+            format!("CASE WHEN {may_be_changed} THEN CASE {cases}ELSE {own} END ELSE {own} END AS {name}")
+        }
+        None => format!("CASE {cases}ELSE {own} END AS {name}"),
+    })
 }
 
 /// A query that returns these images. It numbers them in a derived table, and picks each value by that number. Its join reads no

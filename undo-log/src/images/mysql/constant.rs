@@ -23,6 +23,8 @@ use bigdecimal::BigDecimal;
 const MAX_LENGTH: usize = 600;
 /// The digits that stay exact when two values are compared as doubles.
 const EXACT_DIGITS: u64 = 15;
+/// The most digits of a BIGINT UNSIGNED.
+const MAX_INTEGER_DIGITS: usize = 20;
 /// The most digits of a DECIMAL.
 const MAX_DIGITS: u64 = 65;
 /// The words before a string that leave its ASCII characters as they are.
@@ -48,8 +50,9 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
     let unquoted = sql.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')).unwrap_or(sql);
     if *kind == ColumnKind::Number && storage == Storage::Plain {
         // Digits without a sign or leading zeros are already the image. Any other integer is normalized.
-        if matches!(unquoted.as_bytes(), [b'1'..=b'9', rest @ ..] if rest.len() < 20 && rest.iter().all(u8::is_ascii_digit))
-        {
+        let is_digits =
+            unquoted.len() <= MAX_INTEGER_DIGITS && unquoted.bytes().all(|byte| byte.is_ascii_digit());
+        if is_digits && matches!(unquoted.as_bytes(), [b'1'..=b'9', ..]) {
             return Some(unquoted.into());
         }
         if let Ok(number) = unquoted.parse::<i128>() {
@@ -61,7 +64,7 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
     // literal for a BINARY(n) column. It gets an image only if it has n bytes with its escapes resolved. Under
     // NO_BACKSLASH_ESCAPES it would be longer than that, and so equal no value of the column.
     let has_fixed_width = matches!(storage, Storage::Filled(_)) && !sql.ends_with(')');
-    if sql.len() > MAX_LENGTH || sql.contains('\\') && !has_fixed_width {
+    if sql.len() > MAX_LENGTH || (sql.contains('\\') && !has_fixed_width) {
         return None;
     }
     let all = tokens(sql.as_bytes(), SqlMode::default()).ok()?;
@@ -117,21 +120,22 @@ pub(super) fn is_conversion(sql: &str, mode: SqlMode) -> bool {
 
 /// The value of a literal, or of a call that `call` knows. `None` for any other expression.
 fn evaluate(sql: &str, expression: &[Token], builtins: Builtins) -> Option<Constant> {
-    let is = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(sql.as_bytes(), word));
+    let is_one_of =
+        |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(sql.as_bytes(), word));
     let is_punct = |token: &Token, sign| token.is_punct(sql.as_bytes(), sign);
     let ascii =
         |token: &Token| String::from_utf8(bytes_of(&sql[token.span()])?).ok().filter(|text| text.is_ascii());
     let written = &sql[expression.first()?.start..expression.last()?.end];
     match expression {
         _ if is_number(written) => Some(Constant::Number(written.to_owned())),
-        [word] if is(word, &["TRUE"]) => Some(Constant::Number("1".into())),
-        [word] if is(word, &["FALSE"]) => Some(Constant::Number("0".into())),
+        [word] if is_one_of(word, &["TRUE"]) => Some(Constant::Number("1".into())),
+        [word] if is_one_of(word, &["FALSE"]) => Some(Constant::Number("0".into())),
         // One token without quotes may be a hexadecimal literal.
         [_] if !written.starts_with(['\'', '"']) => bytes_of(written).map(Constant::Bytes),
         [string] => ascii(string).map(Constant::Text),
-        [word, string] if is(word, &["_binary"]) => bytes_of(&sql[string.span()]).map(Constant::Bytes),
-        [word, string] if is(word, &INTRODUCERS) => ascii(string).map(Constant::Text),
-        [word, string] if is(word, &["DATE", "TIMESTAMP"]) => ascii(string).map(Constant::Temporal),
+        [word, string] if is_one_of(word, &["_binary"]) => bytes_of(&sql[string.span()]).map(Constant::Bytes),
+        [word, string] if is_one_of(word, &INTRODUCERS) => ascii(string).map(Constant::Text),
+        [word, string] if is_one_of(word, &["DATE", "TIMESTAMP"]) => ascii(string).map(Constant::Temporal),
         [name, open, inside @ .., close] if is_punct(open, b'(') && is_punct(close, b')') => {
             let mut depth = 0;
             let arguments = inside.split(|token| {
@@ -224,7 +228,8 @@ fn moment(text: &str, storage: Storage) -> Option<Datum> {
     // The text must have the form of `ZERO`. Fill it up from `ZERO`, and cut it to the column's length. What is cut off must be
     // zero: `2024-01-31 00:00:00` is the DATE `2024-01-31`, and `2024-01-31 12:00:00` is no DATE.
     let fits = |(byte, zero): (u8, u8)| if zero == b'0' { byte.is_ascii_digit() } else { byte == zero };
-    if text.len() != DATE && text.len() < SECONDS || !text.bytes().zip(ZERO.bytes()).all(fits) {
+    let is_complete = text.len() == DATE || text.len() >= SECONDS;
+    if !is_complete || !text.bytes().zip(ZERO.bytes()).all(fits) {
         return None;
     }
     let full = [text, ZERO.get(text.len()..)?].concat();

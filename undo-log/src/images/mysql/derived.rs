@@ -9,6 +9,7 @@
 
 use super::column::MySqlColumn;
 use super::key_parts::push_part;
+use crate::images::Compared;
 use atone_sql::table::{Canonical, ColumnKind, Datum, Derived, DerivedPart, KeyBytes};
 
 /// An expression whose bytes are equal exactly when the server considers the strings equal.
@@ -67,7 +68,7 @@ pub(super) fn canonical<'w>(
         match &part.kind {
             // The other side of the foreign key may be a stored column, and both sides must give the same lock key. `true`
             // chooses the encoding that they share.
-            Some(kind) if index.links() => push_part(&mut bytes, kind, value, true),
+            Some(kind) if index.links() => push_part(&mut bytes, kind, value, Compared::AcrossForeignKey),
             _ => bytes.push_value(value),
         }
     }

@@ -32,6 +32,7 @@ use super::{
     query_parts::{ALL_ROWS, name_of, splice, splice_at},
     restricted::{RestrictedQuery, restricted_literal},
 };
+use crate::images::Compared;
 use atone_sql::{
     mysql::{
         analyze::{Locking, Value, ValueKind, Verb, Write, pinned},
@@ -63,9 +64,16 @@ pub struct ExpectedRows {
 struct GivenColumns {
     /// Each with the index of its column.
     operands: Vec<(usize, Operand)>,
-    /// `true`: the statement stores these values, by an INSERT or a SET list. `false`: its WHERE clause says that the row has
-    /// them.
-    new: bool,
+    role: Role,
+}
+
+/// Why a statement has values for the columns of a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It stores them, by an INSERT or a SET list.
+    Stored,
+    /// Its WHERE clause says that the row has them.
+    Matched,
 }
 
 /// Where the value for one column comes from.
@@ -93,8 +101,7 @@ struct Text<'a> {
 pub struct GivenRow<'a> {
     /// The SQL of the value for each column of the table, or `None` if the run gives none.
     values: Vec<Option<Cow<'a, str>>>,
-    /// `true`: the statement stores these values. `false`: its WHERE clause says that the row has them.
-    new: bool,
+    role: Role,
 }
 
 impl ExpectedRows {
@@ -115,22 +122,23 @@ impl ExpectedRows {
             return Self::of_selected(table, names, &splice(sql, source, write, &markers), mode);
         }
 
-        // Find the values that it gives: in its new rows and its assignments, which it stores (`true`), and in its condition
-        // (`false`). `pinned` has the columns that WHERE equates with one value.
+        // Find the values that it gives: in its new rows, its assignments and its condition. `write.pinned` has the columns that
+        // WHERE equates with one value.
         let text = Text { sql, mode, places: &write.params, markers: &markers };
         let mut given = Vec::new();
         if let [(table, None)] = *tables {
             let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
             for row in write.rows.iter(sql.as_bytes(), mode).take(max_rows) {
-                given.extend(GivenColumns::of(table, &text, names.iter().zip(row.iter()), true));
+                given.extend(GivenColumns::of(table, &text, names.iter().zip(row.iter()), Role::Stored));
             }
-            given.extend(GivenColumns::of(table, &text, write.assigned.iter().zip(&write.values), true));
             given.extend(GivenColumns::of(
                 table,
                 &text,
-                write.pinned.iter().map(|(name, value)| (name, value)),
-                false,
+                write.assigned.iter().zip(&write.values),
+                Role::Stored,
             ));
+            let equated = write.pinned.iter().map(|(name, value)| (name, value));
+            given.extend(GivenColumns::of(table, &text, equated, Role::Matched));
         }
 
         // Build the query for the keys of the rows that match, from the write's tables (`target`) and its WHERE, ORDER BY and
@@ -160,8 +168,10 @@ impl ExpectedRows {
         // The value for each inserted column is the query's column at the same position, such as `s.c0`.
         let operand =
             |(at, name): (usize, &String)| Some((table.column(name)?, Operand::Constant(format!("s.c{at}"))));
-        let columns =
-            GivenColumns { operands: names.iter().enumerate().filter_map(operand).collect(), new: true };
+        let columns = GivenColumns {
+            operands: names.iter().enumerate().filter_map(operand).collect(),
+            role: Role::Stored,
+        };
         let row = columns.spelled(table, &[]);
         let has_key = std::iter::once(&table.key).chain(&table.uniques).any(|key| row.has(key));
         // The query's columns may have any names. An empty first operand of a union names them `c0`, `c1` and so on.
@@ -190,24 +200,20 @@ impl ExpectedRows {
             && let Ok(outline) = outline(read.sql, mode)
             && let Ok(Some(block)) = outline.main_block()
         {
+            let text = Text { sql: read.sql, mode, places: &locking.params, markers: read.params };
             let values = pinned(&outline, block);
-            given.extend(GivenColumns::of(
-                table,
-                &Text { sql: read.sql, mode, places: &locking.params, markers: read.params },
-                values.iter().map(|(name, value)| (name, value)),
-                false,
-            ));
+            let equated = values.iter().map(|(name, value)| (name, value));
+            given.extend(GivenColumns::of(table, &text, equated, Role::Matched));
         }
         // The query for its keys must not lock, so give it an empty locking clause. `&[]` excludes no rows from it.
         let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
         let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
-        let query = keys.filter(|_| locking.nested.is_none()).and_then(|keys| {
-            RestrictedQuery::of(
-                keys.trim_end().trim_end_matches(ALL_ROWS),
-                mode,
-                read.tables.first()?.builtins,
-            )
-        });
+        let query = match (keys, read.tables.first()) {
+            (Some(keys), Some(table)) if locking.nested.is_none() => {
+                RestrictedQuery::of(keys.trim_end().trim_end_matches(ALL_ROWS), mode, table.builtins)
+            }
+            _ => None,
+        };
         let intent = if locking.exclusive { Intent::Update } else { Intent::Share };
         Self { intent, given, selected: None, needs_no_query: false, query, mode }
     }
@@ -226,7 +232,7 @@ impl ExpectedRows {
     /// Whether these given values name all rows that the run can match. That is so if WHERE gives the whole row key, or if the
     /// statement has no query for its rows.
     pub fn is_complete(&self, table: &Table, given: &[GivenRow<'_>]) -> bool {
-        self.needs_no_query || given.iter().any(|row| !row.new && row.has(&table.key))
+        self.needs_no_query || given.iter().any(|row| row.role == Role::Matched && row.has(&table.key))
     }
 
     /// The query for the keys of the rows that match, table after table. It locks nothing and calls no stored function by
@@ -238,17 +244,19 @@ impl ExpectedRows {
     /// The query by which the server computes the image of a given row. It reads no row. `None` if the proxy can convert all of
     /// its values itself.
     pub fn image_query(&self, table: &Table, row: &GivenRow<'_>) -> Option<String> {
-        if (0..row.values.len())
-            .all(|column| row.values[column].is_none() || row.image(table, column).is_some())
-        {
+        let needs_no_server =
+            |column: usize| row.values[column].is_none() || row.image(table, column).is_some();
+        if (0..row.values.len()).all(needs_no_server) {
             return None;
         }
 
-        // The service account runs the query, so a client's literal is checked and written anew. `false`: no character set
-        // precedes it.
+        // The service account runs the query, so a client's literal is checked and written anew. It has no introducer before it.
+        let is_introduced = false;
         Some(images_of_values(table, "(SELECT 1) one", |column| match row.image(table, column) {
             Some(image) => table.columns[column].kind.literal(&image),
-            None => Some(restricted_literal(row.values[column].as_deref()?, false, self.mode)?.into_owned()),
+            None => Some(
+                restricted_literal(row.values[column].as_deref()?, is_introduced, self.mode)?.into_owned(),
+            ),
         }))
     }
 
@@ -260,41 +268,50 @@ impl ExpectedRows {
             .filter(|image| image.len() >= width)
             .unwrap_or_else(|| (0..width).map(|column| given.image(table, column)).collect());
 
-        // The image is followed by the collation weights of its strings. `canonical` builds the lock key for one key of the
-        // table, and consumes that key's weights. So it is called for every key in order, even for one that the row does not
-        // give. `across` selects the encoding for a value that is compared across a foreign key. `own` collects the keys in the
-        // row's own table.
+        // The image is followed by the collation weights of its strings. `canonical` consumes the weights of one key. So it is
+        // called for every key of the table in order, even for one that the row does not give.
         let weights = values.split_off(width);
-        let (row, mut weights) = (Row(values), weights.iter());
-        let mut value =
-            |key: &Key, across| canonical(table, key, &row, &mut weights, across).filter(|_| given.has(key));
-        let mut own: Vec<_> =
-            std::iter::once(&table.key).chain(&table.uniques).filter_map(|key| value(key, false)).collect();
-        // Only a DELETE makes a referenced value disappear, and only new values can begin to reference a parent.
-        own.extend(
-            table
-                .referenced
-                .iter()
-                .filter_map(|key| value(key, true))
-                .filter(|_| self.intent == Intent::Delete),
-        );
+        let mut weights = weights.iter();
+        let row = Row(values);
 
-        // The parents' keys are built in both encodings, each time from the same weights: as the values of a foreign key
-        // (`parents`), and as the parents' own row keys (`parent_rows`). `names_rows` says that the condition gives a unique key,
-        // and so can match no other row.
-        let parents = |across| {
-            let mut weights = weights.clone();
-            let values = table.parents.iter().filter(|_| given.new).filter_map(|parent| {
-                let value = canonical(table, &parent.key, &row, &mut weights, across)?;
-                given.has(&parent.key).then(|| (parent.table.clone(), value))
-            });
-            values.collect()
+        // Collect the keys in the row's own table.
+        let mut own = Vec::new();
+        for key in std::iter::once(&table.key).chain(&table.uniques) {
+            let value = canonical(table, key, &row, &mut weights, Compared::WithinTable);
+            if given.has(key) {
+                own.extend(value);
+            }
+        }
+        for key in &table.referenced {
+            let value = canonical(table, key, &row, &mut weights, Compared::AcrossForeignKey);
+            // Only a DELETE makes a referenced value disappear.
+            if self.intent == Intent::Delete && given.has(key) {
+                own.extend(value);
+            }
+        }
+
+        // Only new values can begin to reference a parent. Its key is built in both encodings, each time from the same weights: as
+        // the value of a foreign key, and as the parent's own row key.
+        let parent_keys = |usage: Compared| {
+            let mut keys = Vec::new();
+            if given.role == Role::Stored {
+                let mut weights = weights.clone();
+                for parent in &table.parents {
+                    if let Some(value) = canonical(table, &parent.key, &row, &mut weights, usage)
+                        && given.has(&parent.key)
+                    {
+                        keys.push((parent.table.clone(), value));
+                    }
+                }
+            }
+            keys
         };
         GivenKeys {
-            names_rows: !given.new && !own.is_empty(),
+            // A condition that gives a unique key can match no other row.
+            names_rows: given.role == Role::Matched && !own.is_empty(),
             own,
-            parents: parents(true),
-            parent_rows: parents(false),
+            parents: parent_keys(Compared::AcrossForeignKey),
+            parent_rows: parent_keys(Compared::WithinTable),
         }
     }
 }
@@ -343,7 +360,7 @@ impl GivenColumns {
         table: &Table,
         text: &Text<'_>,
         named: impl Iterator<Item = (&'v String, &'v Value)>,
-        new: bool,
+        role: Role,
     ) -> Option<Self> {
         let Text { sql, mode, places, markers } = *text;
         let mut operands: Vec<(usize, Operand)> = Vec::new();
@@ -363,13 +380,13 @@ impl GivenColumns {
             }
         }
         let is_given = |column: usize| operands.iter().any(|(given, _)| *given == column);
-        let completes_key = keys_of(table, new).any(|key| has_all_parts(key, is_given));
-        completes_key.then_some(Self { operands, new })
+        let completes_key = keys_of(table, role).any(|key| has_all_parts(key, is_given));
+        completes_key.then_some(Self { operands, role })
     }
 
     /// The row with the SQL of all its operands, for a run with these `literals`.
     fn spelled<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
-        let mut row = GivenRow { values: vec![None; table.columns.len()], new: self.new };
+        let mut row = GivenRow { values: vec![None; table.columns.len()], role: self.role };
         for (column, operand) in &self.operands {
             row.values[*column] = match operand {
                 Operand::Value(index) => literals.get(*index).map(|literal| literal.as_str().into()),
@@ -388,28 +405,35 @@ impl GivenColumns {
     fn row<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
         let mut row = self.spelled(table, literals);
         for (column, value) in row.values.iter_mut().enumerate() {
-            // NULL gives no key, and an AUTO_INCREMENT column replaces 0 by its next number.
-            let is_numbered = self.new && table.auto_increment == Some(column);
-            value.take_if(|text| *text == "NULL" || is_numbered && text.trim_matches('\'') == "0");
-            // A condition such as `code = 1` on a string may match several values. The query for the keys finds those rows.
-            value.take_if(|text| !self.new && !names_one_value(table, column, text));
+            value.take_if(|text| self.gives_no_key(table, column, text));
         }
         // Dropping a column that completes no key leaves the complete keys as they are.
         for column in 0..row.values.len() {
             let uses_column = |key: &&Key| key.parts.iter().any(|part| part.column == column);
             if row.values[column].is_some()
-                && !keys_of(table, self.new).filter(uses_column).any(|key| row.has(key))
+                && !keys_of(table, self.role).filter(uses_column).any(|key| row.has(key))
             {
                 row.values[column] = None;
             }
         }
         row
     }
+
+    /// Whether this literal leaves the column's value open, so that no key follows from it.
+    fn gives_no_key(&self, table: &Table, column: usize, literal: &str) -> bool {
+        match self.role {
+            _ if literal == "NULL" => true,
+            // An AUTO_INCREMENT column replaces 0 by its next number.
+            Role::Stored => table.auto_increment == Some(column) && literal.trim_matches('\'') == "0",
+            // A condition such as `code = 1` on a string may match several values. The query for the keys finds those rows.
+            Role::Matched => !names_one_value(table, column, literal),
+        }
+    }
 }
 
 /// The keys that are reserved for a row. Its parents count only if it gets new values.
-fn keys_of(table: &Table, new: bool) -> impl Iterator<Item = &Key> {
-    let parents = table.parents.iter().filter(move |_| new).map(|parent| &parent.key);
+fn keys_of(table: &Table, role: Role) -> impl Iterator<Item = &Key> {
+    let parents = table.parents.iter().filter(move |_| role == Role::Stored).map(|parent| &parent.key);
     std::iter::once(&table.key).chain(&table.uniques).chain(parents)
 }
 

@@ -17,12 +17,13 @@ use super::column::MySqlColumn;
 use super::derived;
 use super::key_parts::{SHOWN_LIMIT, cut, push_part};
 use super::{column::is_number, conversions::stored_bits, derived::weight};
+use crate::images::Compared;
 use atone_sql::{
     Unsupported, lossy_text,
     mysql::sql::{hex, identifier, quoted},
     table::{
-        Canonical, Captured, ColumnKind, Datum, Derived, Key, KeyBytes, KeyPart, Parent, References, Row,
-        Storage, Table,
+        Canonical, Captured, ColumnKind, Datum, Derived, Key, KeyBytes, KeyPart, References, Row, Storage,
+        Table,
     },
 };
 use std::borrow::Cow;
@@ -63,40 +64,48 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>]) -> Option<Captured> {
     let weights = &mut weights.iter();
 
-    // A table without a key uses the whole row as its key. `shown` is the text for operators, which `cut` shortens.
-    let key = match table.is_keyless() {
-        true => {
-            let values = table.columns.iter().zip(&row.0);
-            let shown =
-                values.map(|(column, value)| value.as_ref().map_or("NULL".into(), |v| show(&column.kind, v)));
-            Some(Canonical::of_whole_row(&row, cut(shown.collect::<Vec<_>>().join(", ").into())))
-        }
-        false => canonical(table, &table.key, &row, weights, false),
+    let key = if table.is_keyless() {
+        Some(whole_row_key(table, &row))
+    } else {
+        canonical(table, &table.key, &row, weights, Compared::WithinTable)
     };
-
-    // The last argument of `canonical` is true for the two ends of a foreign key, whose types may differ.
-    let uniques =
-        table.uniques.iter().filter_map(|key| canonical(table, key, &row, weights, false)).collect();
-    let referenced =
-        table.referenced.iter().filter_map(|key| canonical(table, key, &row, weights, true)).collect();
-    let parent =
-        |parent: &Parent| Some((parent.table.clone(), canonical(table, &parent.key, &row, weights, true)?));
-    let parents = table.parents.iter().filter_map(parent).collect();
-    let mut row = Captured { key: key?, uniques, references: References { referenced, parents }, row };
+    let mut uniques = Vec::new();
+    for key in &table.uniques {
+        uniques.extend(canonical(table, key, &row, weights, Compared::WithinTable));
+    }
+    let mut references = References::default();
+    for key in &table.referenced {
+        references.referenced.extend(canonical(table, key, &row, weights, Compared::AcrossForeignKey));
+    }
+    for parent in &table.parents {
+        if let Some(value) = canonical(table, &parent.key, &row, weights, Compared::AcrossForeignKey) {
+            references.parents.push((parent.table.clone(), value));
+        }
+    }
+    let mut captured = Captured { key: key?, uniques, references, row };
 
     // Each derived key takes its results from the remaining weights, and `give` adds its value to the row's lock keys.
-    table.derived.iter().for_each(|index| index.give(&mut row, derived::canonical(index, weights)));
-    Some(row)
+    for index in &table.derived {
+        index.give(&mut captured, derived::canonical(index, weights));
+    }
+    Some(captured)
+}
+
+/// The lock key of a row in a table that has no key. It is made from all of the row's values.
+fn whole_row_key(table: &Table, row: &Row) -> Canonical {
+    let values = table.columns.iter().zip(&row.0);
+    let shown =
+        values.map(|(column, value)| value.as_ref().map_or("NULL".into(), |value| show(&column.kind, value)));
+    Canonical::of_whole_row(row, cut(shown.collect::<Vec<_>>().join(", ").into()))
 }
 
 /// The canonical value of one key of a row. It takes one of the `weights` for each string column. `None` if the key has a NULL.
-/// `across`: the value is compared across a foreign key, whose two sides may have different types.
 pub(super) fn canonical<'w>(
     table: &Table,
     key: &Key,
     row: &Row,
     weights: &mut impl Iterator<Item = &'w Option<Datum>>,
-    across: bool,
+    usage: Compared,
 ) -> Option<Canonical> {
     let mut bytes = KeyBytes::new();
     let mut shown = KeyBytes::new();
@@ -109,16 +118,17 @@ pub(super) fn canonical<'w>(
         // a NULL the loop goes on, so that the next key starts at its own weights.
         let compared = match kind {
             ColumnKind::Char(_) | ColumnKind::Text(_) => weights.next()?.as_deref(),
-            ColumnKind::Binary => {
-                value.map(|v| &v[..v.len().min(part.prefix.map_or(v.len(), |n| n as usize))])
-            }
+            ColumnKind::Binary => match part.prefix {
+                Some(length) => value.map(|value| &value[..value.len().min(length as usize)]),
+                None => value,
+            },
             _ => value,
         };
         let (Some(value), Some(compared)) = (value, compared) else {
             complete = false;
             continue;
         };
-        push_part(&mut bytes, kind, compared, across);
+        push_part(&mut bytes, kind, compared, usage);
         if !shown.is_empty() {
             shown.append(b", ");
         }
@@ -140,15 +150,24 @@ pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
 /// the row key, since no other values are known.
 pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
     // A foreign key on a generated column or an expression (`links`) has values that only the server can compute.
-    let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
-    let known = |key: &Key| key.parts.iter().all(|part| row.0[part.column].is_some());
-    let key = |key| canonical(table, key, &row, &mut std::iter::empty(), true);
-    table.referenced.iter().map(|referenced| known(referenced).then(|| key(referenced))?).collect()
+    let row = row_of_numbers(table, digits)?;
+    if table.derived.iter().any(Derived::links) {
+        return None;
+    }
+    let mut values = Vec::new();
+    for key in &table.referenced {
+        let is_known = key.parts.iter().all(|part| row.0[part.column].is_some());
+        if !is_known {
+            return None;
+        }
+        values.push(canonical(table, key, &row, &mut std::iter::empty(), Compared::AcrossForeignKey)?);
+    }
+    Some(values)
 }
 
 /// The canonical key of a row. `None` if it has a string, whose collation weight only the server knows.
 pub fn key_without_weights(table: &Table, row: &Row) -> Option<Canonical> {
-    canonical(table, &table.key, row, &mut std::iter::empty(), false)
+    canonical(table, &table.key, row, &mut std::iter::empty(), Compared::WithinTable)
 }
 
 /// A row that has these digits in its key columns, and NULL in all others. `None` unless all key columns store their digits as
@@ -226,8 +245,9 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
         (Ordinal | Labels(_), KeyValue::Number(text)) => Some(text.clone()),
         // A number for a string column is accepted only if it is stored as it is written. For example, `007` is stored as `'7'`.
         (Char(_) | Text(_), KeyValue::Number(text)) => {
-            let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
-            plain.then(|| quoted(text)).flatten()
+            let has_leading_zero = text != "0" && text.starts_with('0');
+            let is_stored_as_written = text.bytes().all(|b| b.is_ascii_digit()) && !has_leading_zero;
+            if is_stored_as_written { quoted(text) } else { None }
         }
         // x'0a' and 0x0a are numbers to the lexer and bytes to a binary column.
         (Binary, KeyValue::Number(text)) => {
@@ -252,20 +272,21 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
 pub fn naming_literal(kind: &ColumnKind, storage: Storage, value: &KeyValue) -> Option<String> {
     /// The digits that stay exact when a string and a number are compared as doubles.
     const EXACT: usize = 15;
-    let integer = |text: &String| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    let is_integer = |text: &String| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     match (kind, value) {
         // Only integer columns are handled, and not DECIMAL or YEAR.
         (ColumnKind::Number, _) if matches!(storage, Storage::Scaled(..) | Storage::Year) => None,
-        (ColumnKind::Number, KeyValue::Number(digits)) => integer(digits).then(|| digits.clone()),
+        (ColumnKind::Number, KeyValue::Number(digits)) => is_integer(digits).then(|| digits.clone()),
         (ColumnKind::Number, KeyValue::String { text: Some(text), .. }) => {
-            (integer(text) && text.len() <= EXACT).then(|| text.clone())
+            (is_integer(text) && text.len() <= EXACT).then(|| text.clone())
         }
         (ColumnKind::Char(_) | ColumnKind::Text(_), KeyValue::String { literal, text: Some(text) }) => {
             text.is_ascii().then(|| literal.clone())
         }
         (ColumnKind::Binary, KeyValue::String { literal, text }) => {
-            let same = literal.starts_with("_binary ") || text.as_ref().is_some_and(|text| text.is_ascii());
-            same.then(|| literal.clone())
+            let keeps_its_bytes =
+                literal.starts_with("_binary ") || text.as_ref().is_some_and(|text| text.is_ascii());
+            keeps_its_bytes.then(|| literal.clone())
         }
         _ => None,
     }

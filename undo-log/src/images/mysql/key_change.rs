@@ -45,7 +45,8 @@ pub type Computed = Vec<Option<Datum>>;
 impl KeyChange {
     /// Whether this row's key is certainly unchanged. That needs a `plain` assignment, whose predicted values equal the old ones.
     pub fn keeps(&self, table: &Table, row: &Row, computed: &Computed) -> bool {
-        self.plain && self.values(table, row, computed).is_some_and(|new| new == old(table, row))
+        self.plain
+            && self.predicted_values(table, row, computed).is_some_and(|new| new == table.key_values(row))
     }
 
     /// The SQL literals of the row's predicted new key, by which the row is looked up. None when a value is NULL or not of its
@@ -75,44 +76,49 @@ impl KeyChange {
             return None;
         }
 
-        // Index the new rows by their keys. `unread` keeps each of them until it is paired, and `places` gives a key's index in
-        // it.
-        let mut places: HashMap<Vec<Datum>, usize> = HashMap::new();
-        let mut unread: Vec<Option<Captured>> = Vec::new();
-        for (at, row) in found.into_iter().enumerate() {
-            places.insert(self.comparable(table, old(table, &row.row)), at);
-            unread.push(Some(row));
+        // Index the new rows by their keys. Each stays in `unpaired_new` until it is paired.
+        let mut index_by_key: HashMap<Vec<Datum>, usize> = HashMap::new();
+        let mut unpaired_new: Vec<Option<Captured>> = Vec::new();
+        for (index, row) in found.into_iter().enumerate() {
+            index_by_key.insert(self.comparable(table, table.key_values(&row.row)), index);
+            unpaired_new.push(Some(row));
         }
 
-        // Pair each old row with the row at its predicted key, if their unassigned columns agree (`elsewhere`). The other old
-        // rows go into `rest`.
-        let (mut pairs, mut rest) = (Vec::new(), Vec::new());
-        for (row, computed) in before.into_iter().zip(computed) {
-            let place = self.values(table, &row.row, computed).map(|new| self.comparable(table, new));
-            let same = |at: &&usize| {
-                unread[**at]
-                    .as_ref()
-                    .is_some_and(|to| self.elsewhere(table, to) == self.elsewhere(table, &row))
+        // Pair each old row with the row at its predicted key, if their unassigned columns agree.
+        let mut pairs = Vec::new();
+        let mut unpaired_old = Vec::new();
+        for (old, computed) in before.into_iter().zip(computed) {
+            let predicted_key =
+                self.predicted_values(table, &old.row, computed).map(|key| self.comparable(table, key));
+            let index = predicted_key.and_then(|key| index_by_key.get(&key).copied());
+            let agrees = |new: &mut Captured| {
+                self.unassigned_values(table, new) == self.unassigned_values(table, &old)
             };
-            match place.and_then(|place| places.get(&place).filter(same).copied()) {
-                Some(at) => pairs.extend(unread[at].take().map(|to| (row, to))),
-                None => rest.push(row),
+            match index.and_then(|index| unpaired_new[index].take_if(agrees)) {
+                Some(new) => pairs.push((old, new)),
+                None => unpaired_old.push(old),
             }
         }
+
         // Values stored in a different form (5 as 5.00) are paired by their unassigned columns.
-        let mut others: BTreeMap<Vec<Option<Datum>>, Vec<Captured>> = BTreeMap::new();
-        for row in unread.into_iter().flatten() {
-            others.entry(self.elsewhere(table, &row)).or_default().push(row);
+        let mut new_by_values: BTreeMap<Vec<Option<Datum>>, Vec<Captured>> = BTreeMap::new();
+        for new in unpaired_new.into_iter().flatten() {
+            new_by_values.entry(self.unassigned_values(table, &new)).or_default().push(new);
         }
-        for row in rest {
-            let to = others.get_mut(&self.elsewhere(table, &row))?.pop()?;
-            pairs.push((row, to));
+        for old in unpaired_old {
+            let new = new_by_values.get_mut(&self.unassigned_values(table, &old))?.pop()?;
+            pairs.push((old, new));
         }
         in_order(pairs)
     }
 
     /// The predicted values of a row's new key. A part that gets a literal is left empty, since it is the same in all rows.
-    fn values<'v>(&self, table: &Table, row: &'v Row, computed: &'v Computed) -> Option<Vec<&'v [u8]>> {
+    fn predicted_values<'v>(
+        &self,
+        table: &Table,
+        row: &'v Row,
+        computed: &'v Computed,
+    ) -> Option<Vec<&'v [u8]>> {
         let part = |(part, key): (&NewPart, &atone_sql::table::KeyPart)| match part {
             NewPart::Kept => row.0[key.column].as_deref(),
             NewPart::Literal(_) => Some(&b""[..]),
@@ -126,14 +132,14 @@ impl KeyChange {
         let parts = self.parts.iter().zip(&table.key.parts).zip(values);
         let spelled = parts.map(|((part, key), value)| match part {
             NewPart::Literal(_) => Vec::new(),
-            NewPart::Kept | NewPart::Computed(_) => plain(&table.columns[key.column].kind, value),
+            NewPart::Kept | NewPart::Computed(_) => normalized(&table.columns[key.column].kind, value),
         });
         spelled.map(Datum::from).collect()
     }
 
     /// The values that the UPDATE cannot have changed, by which an old and a new row are matched. Those are the unassigned
     /// columns, except temporal ones, which may update automatically.
-    fn elsewhere(&self, table: &Table, row: &Captured) -> Vec<Option<Datum>> {
+    fn unassigned_values(&self, table: &Table, row: &Captured) -> Vec<Option<Datum>> {
         let timed =
             |at: usize| matches!(table.columns[at].kind, ColumnKind::Temporal | ColumnKind::Timestamp);
         let columns = (0..table.columns.len()).filter(|at| !timed(*at) && !self.assigned.contains(at));
@@ -141,14 +147,8 @@ impl KeyChange {
     }
 }
 
-/// The values of the key that this row has. That is the old key for a before image, and the new key for a row found afterwards.
-fn old<'r>(table: &Table, row: &'r Row) -> Vec<&'r [u8]> {
-    table.key_values(row)
-}
-
-/// Normalizes values that have several text forms, by dropping the trailing zeros of a fraction and a time of midnight. It is
-/// unrelated to the field `KeyChange::plain`.
-fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
+/// Normalizes values that have several text forms, by dropping the trailing zeros of a fraction and a time of midnight.
+fn normalized(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(value);
     let fraction = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
     match kind {
@@ -166,27 +166,29 @@ fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
 ///
 /// For example, `id = id + 1` moves 1 to 2 and 2 to 3. The move from 2 to 3 must come first.
 fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)>> {
-    // `next` has, for each move, the move that vacates its new key.
-    let from: HashMap<Datum, usize> =
-        pairs.iter().enumerate().map(|(at, pair)| (pair.0.key.bytes.clone(), at)).collect();
-    let next: Vec<Option<usize>> = pairs
-        .iter()
-        .enumerate()
-        .map(|(at, pair)| from.get(&pair.1.key.bytes).copied().filter(|next| *next != at))
-        .collect();
+    let move_by_old_key: HashMap<Datum, usize> =
+        pairs.iter().enumerate().map(|(at, (old, _))| (old.key.bytes.clone(), at)).collect();
+    // For each move, the other move that vacates its new key.
+    let mut must_follow = Vec::with_capacity(pairs.len());
+    for (at, (_, new)) in pairs.iter().enumerate() {
+        must_follow.push(move_by_old_key.get(&new.key.bytes).copied().filter(|other| *other != at));
+    }
     let mut pairs: Vec<Option<(Captured, Captured)>> = pairs.into_iter().map(Some).collect();
     let mut ordered = Vec::with_capacity(pairs.len());
 
     // Follow each chain of such moves, and emit it from its end.
     for start in 0..pairs.len() {
-        let (mut chain, mut at) = (Vec::new(), Some(start));
-        while let Some(place) = at.filter(|place| pairs[*place].is_some()) {
+        let mut chain = Vec::new();
+        let mut at = Some(start);
+        while let Some(place) = at
+            && pairs[place].is_some()
+        {
             // The chain has come back to one of its moves, so they form a cycle.
             if chain.len() > pairs.len() || chain.first() == Some(&place) {
                 return None;
             }
             chain.push(place);
-            at = next[place];
+            at = must_follow[place];
         }
         ordered.extend(chain.into_iter().rev().filter_map(|place| pairs[place].take()));
     }

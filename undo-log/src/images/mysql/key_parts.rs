@@ -2,6 +2,7 @@
 //!
 //! The *canonical* bytes of two values are equal exactly when the server considers the values equal. Lock keys are made of them.
 
+use crate::images::Compared;
 use atone_sql::table::{ColumnKind, KeyBytes};
 use compact_str::CompactString;
 
@@ -9,19 +10,20 @@ use compact_str::CompactString;
 pub(super) const SHOWN_LIMIT: usize = 120;
 
 /// Appends one column to a key's bytes: a code for its kind, a length, and the bytes by which the server compares it
-/// (`compared`). `across` means that it is compared across a foreign key, whose two sides may have different types.
+/// (`compared`).
 #[inline(always)]
-pub(crate) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
+pub(crate) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], usage: Compared) {
     // -0 and 0 are one key.
     let compared = if matches!(kind, ColumnKind::Float) && compared == b"-0" { b"0" } else { compared };
-    // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions. `code()` returns the kind's
-    // number and a string, and only the number (`.0`) goes into the key.
-    let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
+    // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions.
+    let (code, _) = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
     // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
-    let (code, compared) = match (across, kind) {
-        (true, ColumnKind::Char(charset)) => (ColumnKind::Text(charset.clone()).code().0, compared),
-        (true, ColumnKind::Number) => (code.0, without_zeros(compared)),
-        _ => (code.0, compared),
+    let (code, compared) = match (usage, kind) {
+        (Compared::AcrossForeignKey, ColumnKind::Char(charset)) => {
+            (ColumnKind::Text(charset.clone()).code().0, compared)
+        }
+        (Compared::AcrossForeignKey, ColumnKind::Number) => (code, without_zeros(compared)),
+        _ => (code, compared),
     };
     bytes.append(&[code]);
     bytes.push_value(compared);

@@ -42,6 +42,12 @@ pub struct LockingRead<'a> {
     pub tables: Vec<&'a Table>,
 }
 
+/// Replaces a byte range of the read's text.
+struct Edit {
+    range: Range<usize>,
+    replacement: String,
+}
+
 /// The number of columns that a table takes in [`LockingRead::keys`]: its own, and the collation weights.
 pub fn widths_of_keys(table: &Table) -> usize {
     table.columns.len() + key::weight_count(table)
@@ -89,27 +95,27 @@ impl LockingRead<'_> {
         }
 
         // Exclude the passed rows: in the ON of a left-joined table, and otherwise in WHERE.
-        let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter()));
+        let mut edits = Vec::new();
+        let mut conditions = Vec::from_iter(self.filter());
         for (at, rows) in passed.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
             // With NOT IN the server might choose another index, and lock every row that it scans.
             let others = format!("({}) IS NOT TRUE", self.one_of(at, rows.iter().copied())?);
             match &self.locking.tables[at].on {
-                Some(on) => edits.push(self.joined_if(on, &others)),
+                Some(on) => edits.push(self.extend_on_clause(on, &others)),
                 None => conditions.push(others),
             }
         }
         // The order matters only if a LIMIT chooses rows by it.
-        let order = self.locking.order.as_ref().filter(|_| self.locking.limit.is_some());
-        let behind = order.map(|order| self.by_columns(order)).into_iter().chain([self
-            .locking
-            .limit
-            .clone()
-            .map_or(ALL_ROWS.to_owned(), |limit| self.part(limit))]);
-        Some(format!(
-            "SELECT {} {}",
-            list.join(", "),
-            self.text(self.locking.from, edits, &conditions, behind)
-        ))
+        let mut clauses = Vec::new();
+        match &self.locking.limit {
+            Some(limit) => {
+                clauses.extend(self.locking.order.as_ref().map(|order| self.order_by_columns(order)));
+                clauses.push(self.part(limit.clone()));
+            }
+            None => clauses.push(ALL_ROWS.to_owned()),
+        }
+        let from_onward = self.text(self.locking.from, edits, &conditions, &clauses);
+        Some(format!("SELECT {} {from_onward}", list.join(", ")))
     }
 
     /// The number of tables, without those that only the read around a derived table locks.
@@ -119,8 +125,9 @@ impl LockingRead<'_> {
 
     /// The ORDER BY clause with columns in place of positions, because the key query has another select list. For
     /// `SELECT a, b … ORDER BY 2`, it is `ORDER BY b`.
-    fn by_columns(&self, order: &Range<usize>) -> String {
-        let (mut text, mut at) = (String::new(), order.start);
+    fn order_by_columns(&self, order: &Range<usize>) -> String {
+        let mut text = String::new();
+        let mut at = order.start;
         for (position, column) in &self.locking.positions {
             text.extend([&self.part(at..position.start), &self.sql[column.clone()]]);
             at = position.end;
@@ -136,8 +143,8 @@ impl LockingRead<'_> {
     pub fn on_rows(&self, found: &[Vec<Option<&Captured>>]) -> Option<String> {
         let locking = self.locking;
         let keys_suffice = locking.single || locking.by_matches;
-        let (mut edits, mut conditions) =
-            (Vec::new(), Vec::from_iter(self.filter().filter(|_| !keys_suffice)));
+        let mut edits = Vec::new();
+        let mut conditions = if keys_suffice { Vec::new() } else { Vec::from_iter(self.filter()) };
 
         // Restrict each table to its locked rows. `one_of` is the condition that the table's row is one of those.
         for (at, locked) in locking.tables.iter().enumerate().take(self.inner_tables()) {
@@ -146,61 +153,60 @@ impl LockingRead<'_> {
             // key, and a table of a join gets none.
             if !locked.hint.is_empty() && !self.tables[at].is_keyless() {
                 let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
-                edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
+                let replacement = if locking.single { by_key } else { String::new() };
+                edits.push(Edit { range: locked.hint.clone(), replacement });
             }
             match locked.on.as_ref().filter(|_| locking.skips) {
                 // A skipped row of a LEFT JOIN yielded NULLs, and must do so again.
-                Some(on) => edits.push(self.joined_if(on, &one_of)),
+                Some(on) => edits.push(self.extend_on_clause(on, &one_of)),
                 // In an outer join, a result row may also have no row of this table.
-                None if locking.outer => conditions.push(format!("{one_of} OR {}", self.none(at)?)),
+                None if locking.outer => conditions.push(format!("{one_of} OR {}", self.has_no_row(at)?)),
                 None => conditions.push(one_of),
             }
         }
 
         // The keys of each table alone would also allow combinations that were not locked, so list the combinations.
         if locking.by_matches && !found.is_empty() {
-            let matches: Option<Vec<_>> = found.iter().map(|row| self.matched(row)).collect();
+            let matches: Option<Vec<_>> = found.iter().map(|row| self.consists_of(row)).collect();
             conditions.push(matches?.join(" OR "));
         }
 
         // Keep the order. If the keys suffice, they have replaced the LIMIT too. `ALL_ROWS` then takes its place, since the
-        // client's LIMIT would have overridden `sql_select_limit`. For a derived table, append the rest of the outer read.
-        let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !keys_suffice));
-        let unlimited = (keys_suffice && locking.limit.is_some() && locking.nested.is_none())
-            .then(|| ALL_ROWS.to_owned());
-        let text =
-            self.text(0, edits, &conditions, behind.map(|range| self.part(range.clone())).chain(unlimited));
-        Some(
-            text + &locking
-                .nested
-                .as_ref()
-                .map(|nested| self.part(nested.inner.end..self.sql.len()))
-                .unwrap_or_default(),
-        )
+        // client's LIMIT would have overridden `sql_select_limit`.
+        let mut clauses = Vec::from_iter(locking.order.clone().map(|order| self.part(order)));
+        if let Some(limit) = &locking.limit {
+            if !keys_suffice {
+                clauses.push(self.part(limit.clone()));
+            } else if locking.nested.is_none() {
+                clauses.push(ALL_ROWS.to_owned());
+            }
+        }
+        let mut text = self.text(0, edits, &conditions, &clauses);
+
+        // For a derived table, append the rest of the outer read.
+        if let Some(nested) = &locking.nested {
+            text += &self.part(nested.inner.end..self.sql.len());
+        }
+        Some(text)
     }
 
-    /// The read's SQL from the offset `start` on, with these conditions as its WHERE. Each edit replaces a byte range in its
-    /// FROM. `behind` are the clauses between that and the locking clause.
-    fn text(
-        &self,
-        start: usize,
-        mut edits: Vec<(Range<usize>, String)>,
-        conditions: &[String],
-        behind: impl Iterator<Item = String>,
-    ) -> String {
-        edits.sort_by_key(|(part, _)| part.start);
+    /// The read's SQL from the offset `start` on, with these conditions as its WHERE. The `edits` are in its FROM.
+    /// `clauses` stand between the WHERE and the locking clause.
+    fn text(&self, start: usize, mut edits: Vec<Edit>, conditions: &[String], clauses: &[String]) -> String {
+        edits.sort_by_key(|edit| edit.range.start);
         // `FOR UPDATE OF t, t` names a table twice, which gives the same edit twice.
-        edits.dedup_by_key(|(part, _)| part.start);
-        let (mut text, mut at) = (String::new(), start);
-        for (part, new) in edits {
-            let _ = write!(text, "{}{new} ", self.part(at..part.start));
-            at = part.end;
+        edits.dedup_by_key(|edit| edit.range.start);
+        let mut text = String::new();
+        let mut at = start;
+        for Edit { range, replacement } in edits {
+            let _ = write!(text, "{}{replacement} ", self.part(at..range.start));
+            at = range.end;
         }
         text.push_str(&self.part(at..self.locking.condition));
         if !conditions.is_empty() {
             let _ = write!(text, "\nWHERE ({})", conditions.join(") AND ("));
         }
-        for clause in behind {
+        for clause in clauses {
             let _ = write!(text, "\n{clause}");
         }
         let _ = write!(text, "\n{}", &self.sql[self.locking.clause.clone()]);
@@ -208,8 +214,8 @@ impl LockingRead<'_> {
     }
 
     /// The edit that adds a condition to the ON clause with this range.
-    fn joined_if(&self, on: &Range<usize>, more: &str) -> (Range<usize>, String) {
-        (on.clone(), format!(" ({}) AND ({more})", self.part(on.clone())))
+    fn extend_on_clause(&self, on: &Range<usize>, more: &str) -> Edit {
+        Edit { range: on.clone(), replacement: format!(" ({}) AND ({more})", self.part(on.clone())) }
     }
 
     /// A part of the read's text, with literals for its parameters.
@@ -238,7 +244,7 @@ impl LockingRead<'_> {
 
     /// The condition that an outer join has found no row of this table. It uses `<=> NULL`, because IS NULL would also match a
     /// zero date and, with sql_auto_is_null, the last inserted row.
-    fn none(&self, at: usize) -> Option<String> {
+    fn has_no_row(&self, at: usize) -> Option<String> {
         let table = self.tables[at];
         match table.key.parts.first() {
             Some(part) => Some(format!("{} <=> NULL", self.column(at, part.column))),
@@ -247,10 +253,10 @@ impl LockingRead<'_> {
     }
 
     /// The condition that a result row consists of these rows.
-    fn matched(&self, rows: &[Option<&Captured>]) -> Option<String> {
+    fn consists_of(&self, rows: &[Option<&Captured>]) -> Option<String> {
         let each = rows.iter().enumerate().map(|(at, row)| match row {
             Some(row) => self.one_of(at, std::iter::once(*row)),
-            None => self.none(at),
+            None => self.has_no_row(at),
         });
         Some(format!("({})", each.collect::<Option<Vec<_>>>()?.join(" AND ")))
     }

@@ -31,7 +31,8 @@ use std::ops::Range;
 
 /// SQL that gives the image of the value that a column would store for this expression. None if the conversion is not modelled.
 pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<String> {
-    let (kind, storage) = (&table.columns[column].kind, table.storage(column));
+    let kind = &table.columns[column].kind;
+    let storage = table.storage(column);
     // The newlines end trailing comments.
     let cast = |target: &str| Some(kind.expression_of(format!("CAST((\n{expression}\n) AS {target})")));
 
@@ -111,8 +112,13 @@ pub fn over_query(query: &str, width: usize, expressions: &[String]) -> String {
 pub enum Place {
     /// It replaces this expression.
     Given(Range<usize>),
-    /// It is inserted at this offset, after this text.
-    Added(usize, String),
+    /// It is inserted.
+    Added {
+        /// Where it is inserted.
+        offset: usize,
+        /// The text that precedes it, such as a comma.
+        lead_in: String,
+    },
 }
 
 impl Place {
@@ -122,9 +128,11 @@ impl Place {
         // `span` is set if the rows follow VALUES, and `columns_end` if the statement has a column list.
         match (&write.rows.span, write.rows.columns_end) {
             // `INSERT … SET a = 1` gets another assignment.
-            (None, _) => Some(Self::Added(row_end?, format!(", {} = ", identifier(column)))),
+            (None, _) => {
+                Some(Self::Added { offset: row_end?, lead_in: format!(", {} = ", identifier(column)) })
+            }
             // `INSERT … (a) VALUES (1)` gets another value, and `with_values` extends the column list.
-            (Some(_), Some(_)) => Some(Self::Added(row_end?, ", ".into())),
+            (Some(_), Some(_)) => Some(Self::Added { offset: row_end?, lead_in: ", ".into() }),
             // Without a column list, there is no place for it.
             (Some(_), None) => None,
         }
@@ -141,18 +149,23 @@ pub fn with_values(
 ) -> String {
     let edit = |(place, literal): (&Place, &str)| match place {
         Place::Given(span) => (span.clone(), format!(" {literal} ")),
-        Place::Added(at, before) => (*at..*at, format!("{before}{literal} ")),
+        Place::Added { offset, lead_in } => (*offset..*offset, format!("{lead_in}{literal} ")),
     };
     let mut edits: Vec<_> = values.into_iter().map(edit).collect();
-    let names = || added.iter().map(|name| format!(", {}", identifier(name))).collect();
-    edits.extend(write.rows.columns_end.map(|at| (at..at, names())));
-    edits.sort_by_key(|(span, _)| span.start);
-    let (mut text, mut at) = (String::with_capacity(sql.len()), 0);
-    for (span, new) in edits {
-        text.extend([splice(sql, at..span.start, write, params), new]);
-        at = span.end;
+    if let Some(end) = write.rows.columns_end {
+        let names = added.iter().map(|name| format!(", {}", identifier(name))).collect();
+        edits.push((end..end, names));
     }
-    text + &splice(sql, at..sql.len(), write, params)
+    edits.sort_by_key(|(span, _)| span.start);
+
+    let mut text = String::with_capacity(sql.len());
+    let mut copied_to = 0;
+    for (span, replacement) in edits {
+        text += &splice(sql, copied_to..span.start, write, params);
+        text += &replacement;
+        copied_to = span.end;
+    }
+    text + &splice(sql, copied_to..sql.len(), write, params)
 }
 
 /// The query for the rows that have one of these values of a unique key, with all their columns. An extra column has a digit for
@@ -163,20 +176,20 @@ pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &
     // the index is computed. `table.derived` also has entries for foreign keys, which `links()` marks.
     let computed = table.derived.iter().find(|index| !index.links() && index.name == *key.name);
     let condition = |values: &[Vec<String>]| {
-        let each = |value: &Vec<String>| match computed {
+        let conflicts_with = |value: &Vec<String>| match computed {
             Some(index) => has_computed_value(table, generated, index, key, value),
             None => has_prefixes(table, key, value),
         };
         if computed.is_none() && key.parts.iter().all(|part| part.prefix.is_none()) {
             return condition_by(table, key, "", values);
         }
-        Vec::from_iter(values.iter().map(|value| format!("({})", each(value)))).join(" OR ")
+        Vec::from_iter(values.iter().map(|value| format!("({})", conflicts_with(value)))).join(" OR ")
     };
-    let has = |value| format!("({}) IS TRUE", condition(std::slice::from_ref(value)));
+    let digit_for = |value| format!("({}) IS TRUE", condition(std::slice::from_ref(value)));
     format!(
         "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {} {ALL_ROWS}",
         select_list(table),
-        values.iter().map(has).collect::<Vec<_>>().join(", "),
+        values.iter().map(digit_for).collect::<Vec<_>>().join(", "),
         name_of(table),
         identifier(&key.name),
         condition(values)
@@ -227,31 +240,31 @@ pub fn spelled_value(table: &Table, key: &Key, row: &Row) -> Option<Vec<String>>
 /// The condition that a row conflicts with this value in an index that covers only the start of some columns. With `name(3)`, the
 /// value `'lamps'` conflicts with `'lame'`.
 fn has_prefixes(table: &Table, key: &Key, value: &[String]) -> String {
-    let has = |(part, literal): (&KeyPart, &String)| {
-        let whole = condition_by(
-            table,
-            &Key { name: key.name.clone(), parts: vec![part.clone()] },
-            "",
-            &[vec![literal.clone()]],
-        );
-        let Some(length) = part.prefix else { return whole };
+    let conflicts_in_part = |(part, literal): (&KeyPart, &String)| {
+        let key_of_part = Key { name: key.name.clone(), parts: vec![part.clone()] };
+        let equals_value = condition_by(table, &key_of_part, "", &[vec![literal.clone()]]);
+        let Some(length) = part.prefix else { return equals_value };
         let column = &table.columns[part.column];
         // The wildcard and escape characters get the column's character set, because strings of different collations cannot be
         // joined.
-        let sign = |text: &str| column.kind.literal(text.as_bytes()).unwrap_or_default();
+        let in_column_charset = |text: &str| column.kind.literal(text.as_bytes()).unwrap_or_default();
 
         // A longer value conflicts with every row that begins with its prefix. The wildcards in that are escaped for LIKE.
         let mut start = format!("LEFT({literal}, {length})");
         for special in ["|", "%", "_"] {
-            start = format!("REPLACE({start}, {}, CONCAT({}, {0}))", sign(special), sign("|"));
+            start = format!(
+                "REPLACE({start}, {}, CONCAT({}, {0}))",
+                in_column_charset(special),
+                in_column_charset("|")
+            );
         }
         let name = identifier(&column.name);
         format!(
-            "({whole} OR CHAR_LENGTH({literal}) >= {length} AND {name} LIKE CONCAT({start}, {}) ESCAPE '|')",
-            sign("%")
+            "({equals_value} OR CHAR_LENGTH({literal}) >= {length} AND {name} LIKE CONCAT({start}, {}) ESCAPE '|')",
+            in_column_charset("%")
         )
     };
-    Vec::from_iter(key.parts.iter().zip(value).map(has)).join(" AND ")
+    Vec::from_iter(key.parts.iter().zip(value).map(conflicts_in_part)).join(" AND ")
 }
 
 /// The condition that a row conflicts in this index with a new row that has `value` in the columns of `inputs`.
@@ -278,10 +291,9 @@ fn has_computed_value(
     for (name, expression) in generated.iter().filter(|(name, _)| index.from.contains(&name.to_lowercase())) {
         row = format!("(SELECT v.*, {expression} AS {} FROM {row}) v", identifier(name));
     }
-    Vec::from_iter(
-        index.parts.iter().map(|part| format!("{0} = (SELECT {0} FROM {row} LIMIT 1)", part.value)),
-    )
-    .join(" AND ")
+    let equalities =
+        index.parts.iter().map(|part| format!("{0} = (SELECT {0} FROM {row} LIMIT 1)", part.value));
+    Vec::from_iter(equalities).join(" AND ")
 }
 
 /// The query that locks and reads rows in the order of the AUTO_INCREMENT column, from the number `first` on. It skips other
@@ -293,8 +305,9 @@ pub fn numbered_from(
     first: u128,
     max_rows: usize,
 ) -> String {
-    let (list, from, name) =
-        (select_list(table), by_index(table, index), identifier(&table.columns[column].name));
+    let list = select_list(table);
+    let from = by_index(table, index);
+    let name = identifier(&table.columns[column].name);
     format!(
         "SELECT {list} FROM {from} WHERE {name} >= {first} ORDER BY {name} LIMIT {max_rows} FOR UPDATE SKIP LOCKED"
     )
@@ -302,7 +315,8 @@ pub fn numbered_from(
 
 /// Locks and reads the rows whose foreign key, with these columns, has one of these values.
 pub fn children(table: &Table, index: Option<&str>, columns: &[&str], values: &[Vec<String>]) -> String {
-    let (list, from) = (select_list(table), by_index(table, index));
+    let list = select_list(table);
+    let from = by_index(table, index);
     format!("SELECT {list} FROM {from} WHERE {} {ALL_ROWS} FOR UPDATE", has_values(columns, values))
 }
 
@@ -329,17 +343,28 @@ pub fn index_on<'c>(created: &'c str, columns: &[&str]) -> Option<&'c str> {
     let list: Vec<String> = columns.iter().map(|column| identifier(column)).collect();
     let list = format!(" ({}", list.join(","));
 
-    // A hint cannot name an index that is INVISIBLE, or IGNORED on MariaDB.
-    created.lines().filter(|line| !line.contains("INVISIBLE") && !line.contains(" IGNORED")).find_map(
-        |line| {
-            let (head, _) = line.split_once(&list).filter(|(_, rest)| rest.starts_with([',', ')', ' ']))?;
-            let named = head.strip_prefix("  KEY ").or_else(|| head.strip_prefix("  UNIQUE KEY "));
-            // Anything but a plain name may be a part of a comment or of another name.
-            let plain =
-                |name: &&str| name.starts_with('`') && name.ends_with('`') && name.matches('`').count() == 2;
-            named.filter(plain).or((head == "  PRIMARY KEY").then_some("PRIMARY"))
-        },
-    )
+    for line in created.lines() {
+        // A hint cannot name an index that is INVISIBLE, or IGNORED on MariaDB.
+        if line.contains("INVISIBLE") || line.contains(" IGNORED") {
+            continue;
+        }
+        let Some((head, after_columns)) = line.split_once(&list) else { continue };
+        if !after_columns.starts_with([',', ')', ' ']) {
+            continue;
+        }
+        if head == "  PRIMARY KEY" {
+            return Some("PRIMARY");
+        }
+        // Anything but one quoted name may be a part of a comment or of another name.
+        if let Some(name) = head.strip_prefix("  KEY ").or_else(|| head.strip_prefix("  UNIQUE KEY "))
+            && name.starts_with('`')
+            && name.ends_with('`')
+            && name.matches('`').count() == 2
+        {
+            return Some(name);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use super::{
     query_parts::{name_of, splice},
     restricted::RestrictedQuery,
 };
+use crate::images::Compared;
 use atone_sql::{
     mysql::{
         analyze::{Value, ValueKind, Verb, Write},
@@ -44,8 +45,14 @@ pub struct ProposedKeys {
     table: Table,
     /// The values of those columns. This part has the client's text, and reads the table only for an UPDATE or `INSERT … SELECT`.
     pub rows: RestrictedQuery,
-    /// The text of the outer layer, before and after `rows`.
-    around: [String; 2],
+    outer: OuterLayer,
+}
+
+/// The text of the query's outer layer, around [`ProposedKeys::rows`].
+#[derive(Debug)]
+struct OuterLayer {
+    before: String,
+    after: String,
 }
 
 impl ProposedKeys {
@@ -85,13 +92,13 @@ impl ProposedKeys {
         let generated = Vec::from_iter(generated.iter().filter(|(name, _)| is_input(name)));
         let table = Table { derived, referenced: Vec::new(), parents: Vec::new(), ..whole.project(&used) };
         let rows = RestrictedQuery::of(&values_query(sql, mode, write, &table)?, mode, table.builtins)?;
-        let around = wrapping(&table, &generated);
-        Some(Self { table, rows, around })
+        let outer = wrapping(&table, &generated);
+        Some(Self { table, rows, outer })
     }
 
     /// The whole query, given the text of [`Self::rows`] with the statement's values in place of its markers.
     pub fn query(&self, rows: &str) -> String {
-        format!("{}{rows}{}", self.around[0], self.around[1])
+        format!("{}{rows}{}", self.outer.before, self.outer.after)
     }
 
     /// The keys in one row of its result. A key is left out if one of its values is NULL, such as a number that is yet to be generated.
@@ -99,15 +106,18 @@ impl ProposedKeys {
         let table = &self.table;
 
         // The row's columns are followed by the collation weights of its strings, which the keys consume in order.
-        let weights = values.split_off(table.columns.len().min(values.len()));
-        if values.len() != table.columns.len() {
+        if values.len() < table.columns.len() {
             return Vec::new();
         }
-        let (row, mut weights) = (Row(values), weights.iter());
+        let weights = values.split_off(table.columns.len());
+        let mut weights = weights.iter();
+        let row = Row(values);
         let mut keys = Vec::new();
         for key in table.keys() {
-            // `false`: the value is not compared across a foreign key.
-            keys.extend(canonical(table, key, &row, &mut weights, false).filter(|_| !key.parts.is_empty()));
+            // The key of a table without one has no parts.
+            if !key.parts.is_empty() {
+                keys.extend(canonical(table, key, &row, &mut weights, Compared::WithinTable));
+            }
         }
         keys.extend(table.derived.iter().filter_map(|index| derived::canonical(index, &mut weights)));
         keys
@@ -135,8 +145,10 @@ fn is_incomplete(table: &Table, key: &Key, write: &Write) -> bool {
     let values = Vec::from_iter(
         key.parts.iter().map(|part| value_for(table, part.column, &write.assigned, &write.values)),
     );
-    values.iter().any(Option::is_some)
-        && values.iter().any(|value| value.is_none_or(|value| value.kind == ValueKind::Expression))
+    let changes_key = values.iter().any(Option::is_some);
+    let has_unknown_part =
+        values.iter().any(|value| value.is_none_or(|value| value.kind == ValueKind::Expression));
+    changes_key && has_unknown_part
 }
 
 /// The value that a column gets, where `names` has the column of each of the `values`. If it is assigned twice, the last counts.
@@ -157,13 +169,13 @@ fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Optio
     let given = |column: usize, value: &Value| {
         if value.kind == ValueKind::Default { default(column) } else { text_of(value.span.clone()) }
     };
-    let list = |value_of: &dyn Fn(usize) -> String| {
+    let select_list = |value_of: &dyn Fn(usize) -> String| {
         Vec::from_iter((0..table.columns.len()).map(|at| format!("{} AS c{at}", value_of(at)))).join(", ")
     };
 
     // An UPDATE selects the assigned values, and the other columns, from the rows that it matches.
     if write.verb == Verb::Update {
-        let values = list(&|column| match value_for(table, column, &write.assigned, &write.values) {
+        let values = select_list(&|column| match value_for(table, column, &write.assigned, &write.values) {
             Some(value) => given(column, value),
             None => identifier(&table.columns[column].name),
         });
@@ -174,34 +186,35 @@ fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Optio
     // An INSERT selects its given values, and the defaults of the other columns. The AUTO_INCREMENT number is not known yet.
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
     let place_of = |column: usize| {
-        names
-            .iter()
-            .position(|name| table.column(name) == Some(column))
-            .filter(|_| table.auto_increment != Some(column))
+        if table.auto_increment == Some(column) {
+            return None;
+        }
+        names.iter().position(|name| table.column(name) == Some(column))
     };
     if let Some(source) = write.rows.query.clone() {
         // The query's columns may have any names. An empty first operand of a union names them `s0`, `s1` and so on.
         let aliases = Vec::from_iter((0..names.len()).map(|at| format!("NULL AS s{at}"))).join(", ");
-        let values = list(&|column| place_of(column).map_or_else(|| default(column), |at| format!("s{at}")));
+        let values =
+            select_list(&|column| place_of(column).map_or_else(|| default(column), |at| format!("s{at}")));
         return Some(format!(
             "SELECT {values} FROM ((SELECT {aliases} LIMIT 0) UNION ALL ({})) s",
             text_of(source)
         ));
     }
-    let rows = write.rows.iter(sql.as_bytes(), mode).take(MAX_ROWS).map(|row| {
-        let value_of = |column| {
-            place_of(column)
-                .and_then(|at| row.get(at))
-                .map_or_else(|| default(column), |value| given(column, value))
+    let mut selects = Vec::new();
+    for row in write.rows.iter(sql.as_bytes(), mode).take(MAX_ROWS) {
+        let value_of = |column| match place_of(column).and_then(|at| row.get(at)) {
+            Some(value) => given(column, value),
+            None => default(column),
         };
-        format!("SELECT {}", list(&value_of))
-    });
-    Some(Vec::from_iter(rows).join(" UNION ALL ")).filter(|query| !query.is_empty())
+        selects.push(format!("SELECT {}", select_list(&value_of)));
+    }
+    if selects.is_empty() { None } else { Some(selects.join(" UNION ALL ")) }
 }
 
 /// The text before and after the values. It gives each value its column's name, type and collation, computes the generated columns,
 /// and selects the image.
-fn wrapping(table: &Table, generated: &[&(String, String)]) -> [String; 2] {
+fn wrapping(table: &Table, generated: &[&(String, String)]) -> OuterLayer {
     let stored = Vec::from_iter(table.columns.iter().map(|column| identifier(&column.name)));
     // `IF(FALSE, t.column, value)` always yields the value, but with the column's type and collation. `t` has no rows.
     let mut typed = Vec::from_iter(
@@ -209,14 +222,17 @@ fn wrapping(table: &Table, generated: &[&(String, String)]) -> [String; 2] {
     );
 
     // For each generated column, pass on a NULL of its type as `atone type N`. The loop below uses it to type the expression.
-    let mut all = stored;
+    let mut all_columns = stored;
     for (at, (name, _)) in generated.iter().enumerate() {
         typed.push(format!("t.{} AS `atone type {at}`", identifier(name)));
-        all.push(identifier(name));
+        all_columns.push(identifier(name));
     }
     let mut before = format!("SELECT {} FROM (", typed.join(", "));
-    let mut after =
-        format!(") v LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE", all.join(", "), name_of(table));
+    let mut after = format!(
+        ") v LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE",
+        all_columns.join(", "),
+        name_of(table)
+    );
 
     // A generated column may use those before it.
     for (at, (name, expression)) in generated.iter().enumerate() {
@@ -227,5 +243,5 @@ fn wrapping(table: &Table, generated: &[&(String, String)]) -> [String; 2] {
         after += ") x";
     }
     let image = image_of(table, &|column| identifier(&table.columns[column].name)).join(", ");
-    [format!("SELECT {image} FROM ({before}"), after + ") x"]
+    OuterLayer { before: format!("SELECT {image} FROM ({before}"), after: after + ") x" }
 }

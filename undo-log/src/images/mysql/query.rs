@@ -94,9 +94,15 @@ pub fn image_of_write(
 /// The query that only locks the rows that an UPDATE matches. Without `params` it leaves the tail out and locks all rows of the
 /// table, for a condition that must not be evaluated twice.
 pub fn lock_matching(sql: &str, write: &Write, params: Option<&[Literal]>) -> String {
-    let with = params.map(|params| with_clause(sql, write, params)).unwrap_or_default();
-    let tail = params.zip(write.tail.clone()).map(|(params, tail)| splice(sql, tail, write, params));
-    let (target, tail) = (&sql[write.target.clone()], tail.unwrap_or_default());
+    let mut with = String::new();
+    let mut tail = String::new();
+    if let Some(params) = params {
+        with = with_clause(sql, write, params);
+        if let Some(span) = write.tail.clone() {
+            tail = splice(sql, span, write, params);
+        }
+    }
+    let target = &sql[write.target.clone()];
     format!("{with}SELECT COUNT(*) FROM (SELECT 1 FROM {target} {tail}\nFOR UPDATE) locked LIMIT 1")
 }
 
@@ -192,11 +198,16 @@ const INSERTS_PER_QUERY: usize = 64;
 pub fn inserts_at_once<'k>(table: &Table, inserts: impl Iterator<Item = &'k [Vec<String>]>) -> usize {
     // If the key's index has all the columns, the server may scan and lock the whole table for several keys.
     let max_inserts = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
-    let rows = inserts.take(max_inserts).scan(0, |rows, keys| {
-        *rows += keys.len();
-        Some(*rows)
-    });
-    rows.take_while(|rows| *rows <= ROWS_PER_QUERY).count()
+    let mut rows = 0;
+    let mut count = 0;
+    for keys in inserts.take(max_inserts) {
+        rows += keys.len();
+        if rows > ROWS_PER_QUERY {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 /// Locks and reads the rows of several INSERTs. A last column has the position of each row's INSERT.
@@ -210,7 +221,8 @@ pub fn image_of_several(table: &Table, inserts: &[&[Vec<String>]]) -> String {
 
 /// The query that locks the rows with these key literals, and selects this list.
 fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
-    let (name, index) = (name_of(table), identifier(&table.key.name));
+    let name = name_of(table);
+    let index = identifier(&table.key.name);
     let rows = condition(table, keys);
     [
         "SELECT ",
@@ -232,9 +244,8 @@ fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
 /// the row `'a'`.
 pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
     let spells = |(part, literal): (&KeyPart, &String)| {
-        let (kind, Some(value)) = (&table.columns[part.column].kind, &row.0[part.column]) else {
-            return false;
-        };
+        let kind = &table.columns[part.column].kind;
+        let Some(value) = &row.0[part.column] else { return false };
 
         // A literal counts if it is the one that the proxy would write for the value. A quoted string also counts if it has the
         // value's bytes, and the column's character set extends ASCII.
@@ -243,8 +254,8 @@ pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
         let is_text =
             matches!(kind, ColumnKind::Char(charset) | ColumnKind::Text(charset) if extends_ascii(charset));
         let quoted = literal.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
-        is_text && quoted.is_some_and(|text| text.as_bytes() == value.as_slice())
-            || kind.literal(value).as_ref() == Some(literal)
+        let has_same_bytes = is_text && quoted.is_some_and(|text| text.as_bytes() == value.as_slice());
+        has_same_bytes || kind.literal(value).as_ref() == Some(literal)
     };
     key.len() == table.key.parts.len() && table.key.parts.iter().zip(key).all(spells)
 }
@@ -259,20 +270,20 @@ pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: b
     if table.is_keyless() {
         return None;
     }
-    let (name, lock) = (name_of(table), if exclusive { "FOR UPDATE" } else { SHARED });
+    let name = name_of(table);
+    let lock = if exclusive { "FOR UPDATE" } else { SHARED };
     // One query locks the rows themselves. Each other index gets a query that joins each row to its own entry there.
     let mut joins = vec![String::new()];
-    for (index, columns) in created.lines().filter_map(secondary_index) {
+    for SecondaryIndex { name: index, columns } in created.lines().filter_map(secondary_index) {
         let own = table.key.parts.iter().map(|part| identifier(&table.columns[part.column].name));
         let same: Vec<_> =
             columns.into_iter().chain(own).map(|column| format!("b.{column} <=> a.{column}")).collect();
         joins.push(format!(" STRAIGHT_JOIN {name} b FORCE INDEX ({index}) ON {}", same.join(" AND ")));
     }
-    let (from, mut queries) = (format!("{name} a FORCE INDEX ({})", identifier(&table.key.name)), Vec::new());
+    let from = format!("{name} a FORCE INDEX ({})", identifier(&table.key.name));
+    let mut queries = Vec::new();
     for keys in keys.chunks(ROWS_PER_QUERY) {
-        let literal = |key: &Vec<Datum>| literals(table, key);
-        let rows =
-            condition_by(table, &table.key, "a.", &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
+        let rows = condition_by(table, &table.key, "a.", &literals_of_keys(table, keys)?);
         queries.extend(
             joins.iter().map(|join| format!("SELECT 1 FROM {from}{join} WHERE {rows} {lock} SKIP LOCKED")),
         );
@@ -280,18 +291,26 @@ pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: b
     Some(queries)
 }
 
-/// The quoted name and columns of the index that a line of SHOW CREATE TABLE defines, if rows can be looked up in it.
-fn secondary_index(line: &str) -> Option<(String, Vec<String>)> {
+/// An index other than the primary key. All names are quoted.
+struct SecondaryIndex {
+    name: String,
+    columns: Vec<String>,
+}
+
+/// The index that a line of SHOW CREATE TABLE defines, if rows can be looked up in it.
+fn secondary_index(line: &str) -> Option<SecondaryIndex> {
     let definition = line.strip_prefix("  KEY ").or_else(|| line.strip_prefix("  UNIQUE KEY "))?;
     // `((` and `,(` begin an expression in the index. The other marks show an index in which rows cannot be looked up.
-    let is_usable =
-        !["((", ",(", "INVISIBLE", " IGNORED", "USING HASH"].iter().any(|mark| line.contains(mark));
-    let all = tokens(definition.as_bytes(), SqlMode::default()).ok().filter(|_| is_usable)?;
+    if ["((", ",(", "INVISIBLE", " IGNORED", "USING HASH"].iter().any(|mark| line.contains(mark)) {
+        return None;
+    }
+    let all = tokens(definition.as_bytes(), SqlMode::default()).ok()?;
     let mut names = all
         .iter()
         .filter(|token| token.kind == Kind::Quoted)
         .map(|token| definition[token.start..token.end].to_owned());
-    Some((names.next()?, names.collect()))
+    let name = names.next()?;
+    Some(SecondaryIndex { name, columns: names.collect() })
 }
 
 /// `WHERE` of a row by its key, for reverse SQL.

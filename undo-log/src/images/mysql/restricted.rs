@@ -95,32 +95,39 @@ fn rewrite(
     builtins: Builtins,
     is_marker: impl Fn(&[u8]) -> bool,
 ) -> Option<String> {
-    let sql = Some(sql.as_bytes()).filter(|sql| sql.len() <= MAX_LENGTH)?;
+    if sql.len() > MAX_LENGTH {
+        return None;
+    }
+    let sql = sql.as_bytes();
     let tokens: Vec<Token> = stream(sql, mode).collect::<Result<_, _>>().ok()?;
     let mut out = String::with_capacity(sql.len() * 2);
     for (at, token) in tokens.iter().enumerate() {
-        let (before, next) = (at.checked_sub(1).map(|at| &tokens[at]), tokens.get(at + 1));
-        let is = |token: Option<&Token>, signs: &[u8]| {
+        let before = at.checked_sub(1).map(|at| &tokens[at]);
+        let next = tokens.get(at + 1);
+        let is_one_of = |token: Option<&Token>, signs: &[u8]| {
             token.is_some_and(|token| signs.iter().any(|sign| token.is_punct(sql, *sign)))
         };
 
-        // A word beside a dot is a part of a name, whatever it spells. So it is never among the `listed` words.
-        let (called, qualified) = (is(next, b"("), is(before, b".") || is(next, b"."));
-        let listed =
-            |list: &str| !qualified && list.split_ascii_whitespace().any(|word| token.is_word(sql, word));
+        // A word beside a dot is a part of a name, whatever it spells. So it is never in a list of words.
+        let is_called = is_one_of(next, b"(");
+        let is_qualified = is_one_of(before, b".") || is_one_of(next, b".");
+        let is_listed_in =
+            |list: &str| !is_qualified && list.split_ascii_whitespace().any(|word| token.is_word(sql, word));
         let text = std::str::from_utf8(token.text(sql)).ok()?;
 
         // Copy a listed word, quote every other name, and encode each string again. Any other token refuses the whole text.
         match token.kind {
-            Kind::Word if listed(RESERVED) || listed(if called { FUNCTIONS } else { KEYWORDS }) => {
+            Kind::Word
+                if is_listed_in(RESERVED) || is_listed_in(if is_called { FUNCTIONS } else { KEYWORDS }) =>
+            {
                 out += text
             }
-            Kind::Word if called && listed(builtins.names()) => out += text,
-            Kind::Word | Kind::Quoted if !called => {
+            Kind::Word if is_called && is_listed_in(builtins.names()) => out += text,
+            Kind::Word | Kind::Quoted if !is_called => {
                 out += &identifier(&token.name(sql, Dialect::MySql).filter(|name| name.is_ascii())?)
             }
-            Kind::Number if is_number(text) && !called => out += text,
-            Kind::Param if is_marker(text.as_bytes()) && !called => out += text,
+            Kind::Number if is_number(text) && !is_called => out += text,
+            Kind::Param if is_marker(text.as_bytes()) && !is_called => out += text,
             Kind::String => {
                 // A string that is not plain ASCII is written in hexadecimal. It gets a character set, unless the client has put
                 // one before it.
@@ -130,17 +137,17 @@ fn rewrite(
                     format!("{}{}", if introduced { "" } else { "_utf8mb4 " }, hex(value.as_bytes()))
                 });
             }
-            Kind::Punct if is(Some(token), b"(),.<=>!+-*/%&^~") => out += text,
+            Kind::Punct if is_one_of(Some(token), b"(),.<=>!+-*/%&^~") => out += text,
             Kind::Word | Kind::Quoted | Kind::Number | Kind::Punct | Kind::Param | Kind::Variable => {
                 return None;
             }
         }
         // Tokens are separated by spaces, except within an operator such as `<=` or `->`, and before the parenthesis of a call.
         // With a space there, a built-in function's name could mean a stored function.
-        let joined = token.kind == Kind::Word && called
-            || is(Some(token), b"<=>!") && is(next, b"=>")
-            || is(Some(token), b"-") && is(next, b">");
-        if !joined {
+        let is_function_name = token.kind == Kind::Word && is_called;
+        let begins_comparison = is_one_of(Some(token), b"<=>!") && is_one_of(next, b"=>");
+        let begins_arrow = is_one_of(Some(token), b"-") && is_one_of(next, b">");
+        if !is_function_name && !begins_comparison && !begins_arrow {
             out.push(' ');
         }
     }
@@ -156,13 +163,13 @@ pub fn reads_local_time(query: &str) -> bool {
 
 /// Whether a number token is a decimal or hexadecimal literal. A bit literal is not accepted.
 fn is_number(text: &str) -> bool {
-    let digits = text
+    let hex_digits = text
         .strip_prefix("0x")
         .or_else(|| text.strip_prefix(['x', 'X'])?.strip_prefix('\'')?.strip_suffix('\''));
-    digits.map_or_else(
-        || text.parse::<f64>().is_ok(),
-        |digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()),
-    )
+    match hex_digits {
+        Some(hex_digits) => hex_digits.bytes().all(|digit| digit.is_ascii_hexdigit()),
+        None => text.parse::<f64>().is_ok(),
+    }
 }
 
 #[cfg(test)]

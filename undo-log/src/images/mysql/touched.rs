@@ -74,8 +74,9 @@ impl<'r> History<'r> {
     /// also true if the images lack one of the columns.
     pub fn frees(&self, columns: &[&str]) -> bool {
         let Some(places) = self.places(columns) else { return true };
-        let stays = |was: &Row, is: &Row| places.iter().all(|at| was.0.get(*at) == is.0.get(*at));
-        self.states.iter().flatten().any(|was| self.entry.after.as_ref().is_none_or(|is| !stays(was, is)))
+        let mut images = self.states.iter().flatten();
+        let Some(last) = &self.entry.after else { return images.next().is_some() };
+        images.any(|image| places.iter().any(|at| image.0.get(*at) != last.0.get(*at)))
     }
 
     /// The index of each of these columns in the images. `None` if one is missing.
@@ -103,9 +104,14 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
             // The canonical form of a string has only its collation weights, so take the text from the display form. That fails
             // if the text was cut off, has a `, ` that splits it, or is not UTF-8.
             ColumnKind::Char(_) | ColumnKind::Text(_) => {
-                let text = shown.get(at).filter(|_| shown.len() == parts.len())?;
-                let text = text.strip_prefix('\'')?.strip_suffix('\'')?;
-                (!text.contains(char::REPLACEMENT_CHARACTER)).then(|| text.into())?
+                if shown.len() != parts.len() {
+                    return None;
+                }
+                let text = shown[at].strip_prefix('\'')?.strip_suffix('\'')?;
+                if text.contains(char::REPLACEMENT_CHARACTER) {
+                    return None;
+                }
+                text.into()
             }
             _ => value.into(),
         });
@@ -121,66 +127,76 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
 pub fn excluding(
     sql: &str,
     mode: SqlMode,
-    (write, params): (&Write, &[Literal]),
+    write: &Write,
+    params: &[Literal],
     schema: Option<&str>,
-    (table, keys): (&Table, &[Vec<Datum>]),
+    table: &Table,
+    keys: &[Vec<Datum>],
 ) -> Option<String> {
     // Find the subquery, and check that it reads only this table.
     let outline = outline(sql, mode).ok()?;
     let claim = outline.blocks().ok()?.iter().find(|block| block.skips_locked())?;
-    let block = outline.bytes(&claim.span);
-    let Locks::Of(read) = locks(&sql.as_bytes()[block.clone()], mode) else { return None };
+    let subquery = outline.bytes(&claim.span);
+    let Locks::Of(read) = locks(&sql.as_bytes()[subquery.clone()], mode) else { return None };
     let [locked] = read.tables.as_slice() else { return None };
     let is_table =
         locked.name.name == table.name && locked.name.schema.as_deref().or(schema) == Some(&table.schema);
-    (read.skips && read.single && is_table).then_some(())?;
+    if !read.skips || !read.single || !is_table {
+        return None;
+    }
 
     // Add the exclusion to its WHERE.
     let literal = |key: &Vec<Datum>| literals(table, key);
-    let qualifier = format!("{}.", &sql[block.clone()][locked.reference.clone()]);
+    let qualifier = format!("{}.", &sql[subquery.clone()][locked.reference.clone()]);
     let rows =
         condition_by(table, &table.key, &qualifier, &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
     let part = |range| splice(sql, range, write, params);
 
     // Find the subquery's condition, or the empty place where its WHERE would be. Its offsets count from the subquery's start.
-    let (start, end) =
-        read.filter.as_ref().map_or((read.condition, read.condition), |filter| (filter.start, filter.end));
-    let (start, end) = (block.start + start, block.start + end);
+    let condition = read.filter.clone().unwrap_or(read.condition..read.condition);
+    let start = subquery.start + condition.start;
+    let end = subquery.start + condition.end;
+    let lead_in = match read.filter {
+        Some(_) => format!("({}\n) AND", part(start..end)),
+        None => "WHERE".to_owned(),
+    };
 
-    // `before` is what precedes the exclusion: the subquery's own condition and AND, or else a new WHERE.
-    let before = read.filter.map_or("WHERE".to_owned(), |_| format!("({}\n) AND", part(start..end)));
     // The exclusion uses IS NOT TRUE. With NOT IN the server might choose another index, and lock every row that it scans.
-    Some(format!("{} {before} ({rows}) IS NOT TRUE {}", part(0..start), part(end..sql.len())))
+    Some(format!("{} {lead_in} ({rows}) IS NOT TRUE {}", part(0..start), part(end..sql.len())))
 }
 
 /// The queries that read the rows which have one of these values in these columns.
 pub fn rows_with(table: &Table, columns: &[&str], values: &[Vec<String>]) -> Vec<String> {
-    let (list, name) = (select_list(table), name_of(table));
+    let list = select_list(table);
+    let name = name_of(table);
     let query = |values| format!("SELECT {list} FROM {name} WHERE {}", has_values(columns, values));
     values.chunks(ROWS_PER_QUERY).map(query).collect()
 }
 
-/// Returns the queries that lock these `rows` through this key with SKIP LOCKED, and so select those that can be locked without a
-/// wait. The second result has the rows that the queries try, which are those without a NULL in the key. A tried row that no
-/// query returns is locked by another transaction, or has gone.
-pub fn lockable<'r>(
-    table: &Table,
-    key: &Key,
-    rows: &'r [Captured],
-    exclusive: bool,
-) -> (Vec<String>, Vec<&'r Captured>) {
+/// Queries that select those of some rows which can be locked without a wait.
+pub struct LockAttempt<'r> {
+    /// They lock with SKIP LOCKED.
+    pub queries: Vec<String>,
+    /// The rows that the queries try. A tried row that no query returns is locked by another transaction, or has gone.
+    pub tried: Vec<&'r Captured>,
+}
+
+/// The queries that lock these `rows` through this key. A row with a NULL in the key is not tried.
+pub fn lockable<'r>(table: &Table, key: &Key, rows: &'r [Captured], exclusive: bool) -> LockAttempt<'r> {
     let value = |row: &Captured| -> Option<Vec<String>> {
         let literal = |at: usize| table.columns[at].kind.literal(row.row.0[at].as_deref()?);
         key.parts.iter().map(|part| literal(part.column)).collect()
     };
     let (tried, values): (Vec<_>, Vec<_>) = rows.iter().filter_map(|row| Some((row, value(row)?))).unzip();
-    let (list, name, index) = (select_list(table), name_of(table), identifier(&key.name));
+    let list = select_list(table);
+    let name = name_of(table);
+    let index = identifier(&key.name);
+    let lock = if exclusive { "FOR UPDATE" } else { SHARED };
     let query = |values| {
-        let (rows, lock) =
-            (condition_by(table, key, "", values), if exclusive { "FOR UPDATE" } else { SHARED });
+        let rows = condition_by(table, key, "", values);
         format!("SELECT {list} FROM {name} FORCE INDEX ({index}) WHERE {rows} {lock} SKIP LOCKED")
     };
-    (values.chunks(ROWS_PER_QUERY).map(query).collect(), tried)
+    LockAttempt { queries: values.chunks(ROWS_PER_QUERY).map(query).collect(), tried }
 }
 
 /// Queries by which a client's session tells its own row locks from those of others. There is one for each key. It asks for a

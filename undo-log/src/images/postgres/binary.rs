@@ -3,6 +3,9 @@
 //! A record is the column count, then each column's type and length-prefixed value (-1 for NULL). Dropped
 //! columns are omitted. Source: `record_send` and the types' send functions in PostgreSQL's source.
 
+/// The length that stands for NULL.
+const NULL_LENGTH: i32 = -1;
+
 /// A column's type OID and value.
 pub(crate) type Value<'a> = (u32, Option<&'a [u8]>);
 
@@ -29,7 +32,7 @@ pub(super) fn for_each_value<'a>(
         let (length, after_length) = after_kind.split_first_chunk()?;
         rest = after_length;
         let value = match i32::from_be_bytes(*length) {
-            -1 => None,
+            NULL_LENGTH => None,
             length => Some(rest.split_off(..usize::try_from(length).ok()?)?),
         };
         visit((u32::from_be_bytes(*kind), value))?;
@@ -60,37 +63,44 @@ impl Nesting {
     ///
     /// `None` if the value is malformed. Its flags then stay as they are from there on.
     pub(super) fn normalize(&self, value: &mut [u8]) -> Option<()> {
-        let int = |value: &[u8], at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
-        // Normalizes one element or field, whose four length bytes begin at `at`. Returns the offset after it, and whether it is
-        // NULL.
-        let part = |nesting: &Self, value: &mut [u8], at: usize| match int(value, at)? {
-            -1 => Some((at + 4, true)),
-            length => {
-                let end = at + 4 + usize::try_from(length).ok()?;
-                nesting.normalize(value.get_mut(at + 4..end)?)?;
-                Some((end, false))
-            }
-        };
         match self {
             Self::None => {}
             Self::Array(element) => {
                 // The header has 12 bytes, with the flag at 4..8, and then 8 bytes for each dimension.
-                let mut at = 12 + 8 * usize::try_from(int(value, 0)?).ok()?;
+                let mut at = 12 + 8 * usize::try_from(int_at(value, 0)?).ok()?;
                 let mut has_null = false;
                 while at != value.len() {
-                    let (end, is_null) = part(element, value, at)?;
-                    has_null |= is_null;
-                    at = end;
+                    has_null |= int_at(value, at)? == NULL_LENGTH;
+                    at = element.normalize_part(value, at)?;
                 }
                 value[4..8].copy_from_slice(&i32::from(has_null).to_be_bytes());
             }
             // The count of the fields comes first, and each field begins with its type.
             Self::Record(fields) => {
-                fields.iter().try_fold(4, |at, field| Some(part(field, value, at + 4)?.0))?;
+                let mut at = 4;
+                for field in fields {
+                    at = field.normalize_part(value, at + 4)?;
+                }
             }
         }
         Some(())
     }
+
+    /// Normalizes one element or field of `value`, whose four length bytes begin at `at`. Returns the offset after it.
+    fn normalize_part(&self, value: &mut [u8], at: usize) -> Option<usize> {
+        let length = int_at(value, at)?;
+        let start = at + 4;
+        if length == NULL_LENGTH {
+            return Some(start);
+        }
+        let end = start + usize::try_from(length).ok()?;
+        self.normalize(value.get_mut(start..end)?)?;
+        Some(end)
+    }
+}
+
+fn int_at(bytes: &[u8], at: usize) -> Option<i32> {
+    Some(i32::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 /// A numeric without trailing zeros and display scale, so that 1.0 and 1.00 are one key.
@@ -106,10 +116,18 @@ pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
         digits.pop();
     }
     // NaN and the infinities are encoded in the sign. Zero has no weight and no sign.
-    let special = sign & 0xC000 == 0xC000;
-    let (weight, sign) = if digits.is_empty() && !special { (0, 0) } else { (weight, sign) };
-    let mut canonical = [sign, if special { 0 } else { weight }].map(u16::to_be_bytes).concat();
-    digits.iter().for_each(|d| canonical.extend(d.to_be_bytes()));
+    let is_nan_or_infinite = sign & 0xC000 == 0xC000;
+    let header = if is_nan_or_infinite {
+        [sign, 0]
+    } else if digits.is_empty() {
+        [0, 0]
+    } else {
+        [sign, weight]
+    };
+    let mut canonical = header.map(u16::to_be_bytes).concat();
+    for digit in digits {
+        canonical.extend(digit.to_be_bytes());
+    }
     canonical
 }
 
@@ -142,8 +160,8 @@ pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
     let hex = || const_hex::encode(&value[..value.len().min(64)]);
 
     // `citext` comes from an extension, and so may be in any schema.
-    let own = if type_name.ends_with(".\"citext\"") { "citext" } else { "" };
-    match type_name.strip_prefix("pg_catalog.").unwrap_or(own) {
+    let extension_type = if type_name.ends_with(".\"citext\"") { "citext" } else { "" };
+    match type_name.strip_prefix("pg_catalog.").unwrap_or(extension_type) {
         "int2" | "int4" | "int8" => int().map_or_else(hex, |n| n.to_string()),
         "text" | "varchar" | "bpchar" | "name" | "citext" => match std::str::from_utf8(value) {
             Ok(text) => format!("'{}'", text.chars().take(120).collect::<String>()),

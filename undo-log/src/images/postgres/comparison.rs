@@ -42,9 +42,9 @@ pub enum Form {
 }
 
 impl Form {
-    /// The form of a built-in base type. None if equal values may differ in an unknown way. `image` says that the server reports
+    /// The form of a built-in base type. None if equal values may differ in an unknown way. `has_equal_bytes` says that the server reports
     /// equal values of this type to have equal bytes.
-    pub fn of_base(oid: u32, image: bool) -> Option<Self> {
+    pub fn of_base(oid: u32, has_equal_bytes: bool) -> Option<Self> {
         match oid {
             // The OIDs of `numeric`, of `real` and `double precision`, of `character`, of `interval` and of `jsonb`.
             1700 => Some(Self::Numeric),
@@ -52,7 +52,7 @@ impl Form {
             1042 => Some(Self::Padded),
             1186 => Some(Self::Interval),
             3802 => Some(Self::Json),
-            _ => image.then_some(Self::Plain),
+            _ => has_equal_bytes.then_some(Self::Plain),
         }
     }
 
@@ -70,11 +70,11 @@ impl Form {
     /// The canonical bytes of a value. `None` if it is not of this form, is nested too deeply, or has a `citext`, which only the
     /// server can fold.
     pub fn canonical(&self, value: &[u8]) -> Option<Vec<u8>> {
-        self.within(value, DEPTH_LIMIT)
+        self.canonical_to_depth(value, DEPTH_LIMIT)
     }
 
     /// Like `Self::canonical`. `depth` is the nesting that is still allowed.
-    fn within(&self, value: &[u8], depth: usize) -> Option<Vec<u8>> {
+    fn canonical_to_depth(&self, value: &[u8], depth: usize) -> Option<Vec<u8>> {
         let depth = depth.checked_sub(1)?;
         let mut rest = Reader(value);
         let mut out = Vec::with_capacity(value.len());
@@ -91,7 +91,8 @@ impl Form {
             Self::Interval => {
                 // An interval is microseconds, days and months. Reduce it to microseconds.
                 let time = i128::from(i64::from_be_bytes(rest.take(8)?.try_into().ok()?));
-                let (days, months) = (i128::from(rest.int()?), i128::from(rest.int()?));
+                let days = i128::from(rest.int()?);
+                let months = i128::from(rest.int()?);
                 out.extend((time + (days + months * 30) * 86_400_000_000).to_be_bytes());
             }
             Self::Json => return json(value),
@@ -129,7 +130,7 @@ impl Form {
                     return None;
                 }
                 for ((_, value), form) in values.into_iter().zip(forms) {
-                    add(form, value, depth, &mut out)?;
+                    append_with_length(form, value, depth, &mut out)?;
                 }
                 return Some(out);
             }
@@ -139,11 +140,11 @@ impl Form {
 }
 
 /// Appends the canonical bytes of a value after their length, or the length -1 for NULL.
-fn add(form: &Form, value: Option<&[u8]>, depth: usize, out: &mut Vec<u8>) -> Option<()> {
+fn append_with_length(form: &Form, value: Option<&[u8]>, depth: usize, out: &mut Vec<u8>) -> Option<()> {
     match value {
         None => out.extend((-1_i32).to_be_bytes()),
         Some(value) => {
-            let canonical = form.within(value, depth)?;
+            let canonical = form.canonical_to_depth(value, depth)?;
             out.extend(i32::try_from(canonical.len()).ok()?.to_be_bytes());
             out.extend(canonical);
         }
@@ -169,41 +170,51 @@ impl<'a> Reader<'a> {
     fn element(&mut self, form: &Form, depth: usize, out: &mut Vec<u8>) -> Option<()> {
         let length = self.int()?;
         let value = if length == -1 { None } else { Some(self.take(usize::try_from(length).ok()?)?) };
-        add(form, value, depth, out)
+        append_with_length(form, value, depth, out)
     }
 }
 
 /// The jsonb text, whose object keys are already ordered, without trailing zeros in fractions.
 fn json(value: &[u8]) -> Option<Vec<u8>> {
     // The binary form is the version byte 1, and then the text.
-    let (1, text) = value.split_first().map(|(version, text)| (*version, text))? else { return None };
+    let text = value.strip_prefix(&[1])?;
     let mut out = Vec::with_capacity(text.len());
 
-    // Copy everything but the numbers as it is. `quoted` is true inside a string.
-    let (mut at, mut quoted) = (0, false);
+    // Copy everything but the numbers as it is.
+    let mut at = 0;
+    let mut is_in_string = false;
     while at < text.len() {
         let byte = text[at];
-        if quoted && byte == b'\\' {
+        if is_in_string && byte == b'\\' {
             out.extend(text.get(at..at + 2)?);
             at += 2;
             continue;
         }
-        quoted ^= byte == b'"';
-        if quoted || !(byte.is_ascii_digit() || byte == b'-') {
+        is_in_string ^= byte == b'"';
+        if is_in_string || !(byte.is_ascii_digit() || byte == b'-') {
             out.push(byte);
             at += 1;
             continue;
         }
 
-        // A number begins here. Cut the trailing zeros of its fraction, and then a point that has no digit left.
-        let numeral = |b: &u8| b.is_ascii_digit() || matches!(b, b'-' | b'+' | b'.' | b'e' | b'E');
-        let number = &text[at..at + text[at..].iter().take_while(|b| numeral(b)).count()];
-        at += number.len();
-        let zeros = number.iter().rev().take_while(|b| **b == b'0').count();
-        let shorter = &number[..number.len() - if number.contains(&b'.') { zeros } else { 0 }];
-        out.extend(shorter.strip_suffix(b".").unwrap_or(shorter));
+        // A number begins here.
+        let is_in_number =
+            |byte: &&u8| byte.is_ascii_digit() || matches!(byte, b'-' | b'+' | b'.' | b'e' | b'E');
+        let length = text[at..].iter().take_while(is_in_number).count();
+        out.extend(without_trailing_zeros(&text[at..at + length]));
+        at += length;
     }
     Some(out)
+}
+
+/// A number without the trailing zeros of its fraction, and without a point that has no digit left.
+fn without_trailing_zeros(number: &[u8]) -> &[u8] {
+    if !number.contains(&b'.') {
+        return number;
+    }
+    let zeros = number.iter().rev().take_while(|byte| **byte == b'0').count();
+    let shorter = &number[..number.len() - zeros];
+    shorter.strip_suffix(b".").unwrap_or(shorter)
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ use super::{
     layout::Layout,
     proposed::{Evaluated, ProposedRows, Source, TableKeys, listed_rows},
 };
+use crate::images::Compared;
 use atone_sql::postgres::{
     Class, Fragment, Locking, MarkerValue, Verb, Write,
     constants::is_constant,
@@ -156,36 +157,12 @@ impl ExpectedRows {
             _ => return None,
         };
         let block = outline.main_block().ok()??;
-        let (columns, values) = match &block.insert {
+        let StoredValues { columns, values } = match &block.insert {
             Some(insert) => inserted(&outline, insert).unwrap_or_default(),
             None => assigned(&outline, block),
         };
 
-        // Find the written table, or the only locked one. This `reference` is the byte range of its alias or name in the text,
-        // such as that of `o` in `UPDATE orders o`. There is none for a read that locks rows inside a subquery in FROM.
-        let reference = match class {
-            Class::Write(write) => Some(&write.reference),
-            Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
-                Some(&tables[0].1)
-            }
-            _ => None,
-        };
-
-        // The outline counts in tokens, so the second `reference` is the index of the token with that byte range. `has_it` tests
-        // the token at one index, which `Cursor::one` selects.
-        let has_it = |at: &usize| Some(&outline.cursor().one(*at).bytes()) == reference;
-        let reference = block.sources.iter().filter_map(|source| source.reference()).find(has_it);
-
-        // Collect the constants that the WHERE clause lists for that table's columns. `own_comparisons` gives the comparisons of
-        // columns that may be its own: `o.id = 7` and `id = 7`, but not `other.id = 7`. Below, `one` is such a comparison.
-        let comparisons =
-            reference.map(|reference| own_comparisons(&outline, block, reference)).unwrap_or_default();
-        let alternatives =
-            |one| outline.listed_values(one)?.into_iter().map(constant).collect::<Option<Vec<_>>>();
-        let listed = comparisons.into_iter().filter_map(|(column, one)| Some((column, alternatives(one)?)));
-        let mut conditions = BTreeMap::from_iter(listed);
-        // With a limit, the statement may lock only a few of the listed rows, so a list of several values is dropped.
-        conditions.retain(|_, values| values.len() == 1 || !outline.cursor().has("LIMIT FETCH"));
+        let conditions = listed_constants(&outline, block, class);
         Some(Self { intent, conditions, columns, values, class: class.clone(), outline, standard })
     }
 
@@ -304,7 +281,7 @@ impl ExpectedRows {
                 && Constant::has_binary_form(&table.columns[column].kind)
         };
         // A key on stored columns needs the server if the write sets one of its columns, and not all of them are given.
-        let needs_plain = |key: &Key| {
+        let key_needs_server = |key: &Key| {
             let columns = || key.parts.iter().map(|part| part.column);
             // A key is exempt if one of its columns gets a default such as `nextval(…)`, since that value is new.
             let has_generated = self.intent == Intent::Insert
@@ -317,7 +294,7 @@ impl ExpectedRows {
         // A derived key needs the server whenever the write sets one of its stored columns, or a column that one of its
         // expressions uses (`inputs`).
         let derived = keys.derived().flat_map(Derived::names).filter_map(|name| keys.column_named(name));
-        table.unique_keys().any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
+        table.unique_keys().any(key_needs_server) || derived.chain(keys.inputs()).any(&is_written)
     }
 
     /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
@@ -403,12 +380,13 @@ impl KeySources {
         layout: &Layout,
         arguments: Arguments<'_, '_>,
     ) -> (GivenKeys, bool) {
-        // `canonical` gives a key's value as lock keys have it, if `row` has all its columns. `across` is true for either side of
-        // a foreign key. It widens integers to eight bytes, so that an `int4` child and its `int8` parent get the same lock key.
-        // `Folds` would have the values that only the server can compute, such as those of `citext`, and is empty here.
-        let canonical = |key: &Key, row: &Row, across| {
-            let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
-            is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
+        // `canonical` gives a key's value as lock keys have it, if `row` has all its columns. `Folds` would have the values that
+        // only the server can compute, such as those of `citext`, and is empty here.
+        let canonical = |key: &Key, row: &Row, usage: Compared| {
+            if key.parts.is_empty() || key.parts.iter().any(|part| row.0[part.column].is_none()) {
+                return None;
+            }
+            layout.canonical(table, key, row, &Folds::default(), usage)
         };
         let mut given = GivenKeys::default();
         let mut complete = self.intent == Intent::Insert;
@@ -417,14 +395,19 @@ impl KeySources {
         for matched in &self.matched {
             let Some(key) = table.unique_keys().nth(matched.key) else { continue };
             for row in matched.rows(table, key, arguments).unwrap_or_default() {
-                let Some(value) = canonical(key, &row, false) else { continue };
+                let Some(value) = canonical(key, &row, Compared::WithinTable) else { continue };
                 given.own.push(value);
                 complete |= std::ptr::eq(key, &table.key);
                 given.names_rows = true;
 
                 // A DELETE also makes the values disappear that foreign keys may reference.
                 if self.intent == Intent::Delete {
-                    given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
+                    given.own.extend(
+                        table
+                            .referenced
+                            .iter()
+                            .filter_map(|key| canonical(key, &row, Compared::AcrossForeignKey)),
+                    );
                 }
             }
         }
@@ -435,11 +418,13 @@ impl KeySources {
             for (column, constant) in constants {
                 row.0[*column] = constant.binary(&table.columns[*column].kind, arguments);
             }
-            given.own.extend(table.unique_keys().filter_map(|key| canonical(key, &row, false)));
+            given
+                .own
+                .extend(table.unique_keys().filter_map(|key| canonical(key, &row, Compared::WithinTable)));
             for parent in &table.parents {
-                given
-                    .parents
-                    .extend(canonical(&parent.key, &row, true).map(|key| (parent.table.clone(), key)));
+                if let Some(value) = canonical(&parent.key, &row, Compared::AcrossForeignKey) {
+                    given.parents.push((parent.table.clone(), value));
+                }
             }
         }
         (given, complete)
@@ -516,26 +501,65 @@ impl Argument<'_> {
     }
 }
 
-/// The names of some columns, and for each row their constants.
-type Values = (Vec<String>, Vec<Vec<Option<Constant>>>);
+/// What an INSERT or UPDATE stores.
+#[derive(Default)]
+struct StoredValues {
+    /// The names of the columns.
+    columns: Vec<String>,
+    /// For each row, the value of each column. A value that is no constant is `None`.
+    values: Vec<Vec<Option<Constant>>>,
+}
+
+/// The constants that the WHERE clause lists, with `=` or `IN`, for the columns of the written table or the only locked one.
+fn listed_constants(outline: &Outline<'_>, block: &Block, class: &Class) -> BTreeMap<String, Vec<Constant>> {
+    let mut conditions = BTreeMap::new();
+
+    // Find the table's alias or name in the text, such as `o` in `UPDATE orders o`. There is none for a read that locks rows inside
+    // a subquery in FROM.
+    let name_bytes = match class {
+        Class::Write(write) => &write.reference,
+        Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
+            let (_, reference) = &tables[0];
+            reference
+        }
+        _ => return conditions,
+    };
+    let mut name_tokens = block.sources.iter().filter_map(|source| source.reference());
+    let Some(name_token) = name_tokens.find(|token| outline.cursor().one(*token).bytes() == *name_bytes)
+    else {
+        return conditions;
+    };
+
+    // `own_comparisons` gives those of columns that may be the table's: `o.id = 7` and `id = 7`, but not `other.id = 7`.
+    for (column, comparison) in own_comparisons(outline, block, name_token) {
+        let Some(values) = outline.listed_values(comparison) else { continue };
+        if let Some(constants) = values.into_iter().map(constant).collect::<Option<Vec<_>>>() {
+            conditions.insert(column, constants);
+        }
+    }
+
+    // With a limit, the statement may lock only a few of the listed rows, so a list of several values is dropped.
+    conditions.retain(|_, values| values.len() == 1 || !outline.cursor().has("LIMIT FETCH"));
+    conditions
+}
 
 /// Reads an expression that is a number, a plain string or a parameter, perhaps in parentheses and with a cast, such as
 /// `(-7)::int8`. `None` for any other.
 fn constant(value: Cursor<'_>) -> Option<Constant> {
     let signed = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
     let sign = if signed.is_punct(0, b'-') { "-" } else { "" };
-    let rest = signed.skip(sign.len());
+    let unsigned = signed.skip(sign.len());
     // Behind the value, only closing parentheses and `PLAIN_CASTS` may follow. A cast to another type may change the value.
-    let is_cast = |at: usize| {
-        rest.is_any_punct(at, b":)")
-            || rest.is_phrase(at, "CHARACTER VARYING")
-            || rest.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
+    let keeps_value = |at: usize| {
+        unsigned.is_any_punct(at, b":)")
+            || unsigned.is_phrase(at, "CHARACTER VARYING")
+            || unsigned.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
     };
-    if !(1..rest.len()).all(is_cast) || !is_constant(value) {
+    if !(1..unsigned.len()).all(keeps_value) || !is_constant(value) {
         return None;
     }
-    let text = rest.one(0).text();
-    match rest.kind(0)? {
+    let text = unsigned.one(0).text();
+    match unsigned.kind(0)? {
         Kind::Number => Some(Constant::Literal(format!("{sign}{text}").into_bytes())),
         _ if !sign.is_empty() => None,
         Kind::Param => parameter_index(text.as_bytes()).map(Constant::Marker),
@@ -547,20 +571,27 @@ fn constant(value: Cursor<'_>) -> Option<Constant> {
 }
 
 /// The columns of an INSERT, and the constants in each of its listed rows.
-fn inserted(outline: &Outline<'_>, insert: &Insert) -> Option<Values> {
+fn inserted(outline: &Outline<'_>, insert: &Insert) -> Option<StoredValues> {
     let rows = outline.inserted_values(insert).unwrap_or_default();
     let constants = rows.into_iter().map(|row| row.into_iter().map(constant).collect());
-    Some((outline.inserted_columns(insert)?, constants.collect()))
+    Some(StoredValues { columns: outline.inserted_columns(insert)?, values: constants.collect() })
 }
 
 /// The columns to which an UPDATE assigns constants, as one row.
-fn assigned(outline: &Outline<'_>, block: &Block) -> Values {
-    let constants = block.assignments.iter().filter(|one| one.target.len() == 1).filter_map(|one| {
-        Some((outline.cursor().name(one.target.start)?, Some(constant(outline.part(&one.value))?)))
-    });
-    let (columns, values): (Vec<_>, Vec<_>) = constants.unzip();
-    let rows = if columns.is_empty() { Vec::new() } else { vec![values] };
-    (columns, rows)
+fn assigned(outline: &Outline<'_>, block: &Block) -> StoredValues {
+    let mut columns = Vec::new();
+    let mut row = Vec::new();
+    for assignment in &block.assignments {
+        if assignment.target.len() == 1
+            && let Some(column) = outline.cursor().name(assignment.target.start)
+            && let Some(value) = constant(outline.part(&assignment.value))
+        {
+            columns.push(column);
+            row.push(Some(value));
+        }
+    }
+    let values = if columns.is_empty() { Vec::new() } else { vec![row] };
+    StoredValues { columns, values }
 }
 
 #[cfg(test)]

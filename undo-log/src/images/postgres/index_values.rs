@@ -33,8 +33,8 @@ struct IndexExpression {
     name: String,
     /// An expression over the table's columns.
     sql: String,
-    /// It is *common* if any role can evaluate it, under any session settings. Only then may it be added to a client's statement.
-    common: bool,
+    /// Any role can evaluate it, under any session settings. Only then may it be added to a client's statement.
+    is_usable_by_all: bool,
     /// It names only built-in objects.
     built_in: bool,
 }
@@ -69,10 +69,11 @@ impl IndexValues {
         columns: &[(String, Option<String>)],
         expressions: impl IntoIterator<Item = (String, String)>,
     ) -> Self {
-        let (mut values, mut used) = (Self::default(), BTreeSet::new());
+        let mut values = Self::default();
+        let mut used = BTreeSet::new();
+        let standard_conforming_strings = true;
         for (name, sql) in expressions {
-            // `true` lexes it with `standard_conforming_strings` on.
-            let Ok(list) = token_list(&sql, true) else { continue };
+            let Ok(list) = token_list(&sql, standard_conforming_strings) else { continue };
             let words = list.cursor();
             let tokens = words.tokens();
 
@@ -82,9 +83,9 @@ impl IndexValues {
                 // A function of the whole row.
                 continue;
             }
-            // `label` matches `'x'::schema.type`, in which the dot is four tokens after the string. Any role that writes the
+            // This matches `'x'::schema.type`, in which the dot is four tokens after the string. Any role that writes the
             // table can use such an enum label from its schema. A function may lack privileges, or depend on the search path.
-            let label = |at: usize| {
+            let is_enum_label = |at: usize| {
                 words.name(at - 1).is_some_and(|qualifier| qualifier == schema)
                     && at >= 4
                     && words.is_punct(at - 2, b':')
@@ -92,17 +93,21 @@ impl IndexValues {
             };
 
             // A dot is harmless if it follows `pg_catalog`, or something that is no name.
-            let native = |at: usize| words.name(at - 1).is_none_or(|qualifier| qualifier == "pg_catalog");
-            let common = dots.iter().all(|at| native(*at) || label(*at));
-            let built_in = dots.iter().all(|at| native(*at));
+            let is_built_in =
+                |at: usize| words.name(at - 1).is_none_or(|qualifier| qualifier == "pg_catalog");
+            let is_usable_by_all = dots.iter().all(|at| is_built_in(*at) || is_enum_label(*at));
+            let built_in = dots.iter().all(|at| is_built_in(*at));
 
             // Every column whose name occurs in the expression counts as an input.
             let names: Vec<String> = (0..tokens.len()).filter_map(|at| words.name(at)).collect();
-            used.extend((0..columns.len()).filter(|at| names.contains(&columns[*at].0)));
+            used.extend((0..columns.len()).filter(|at| {
+                let (column, _) = &columns[*at];
+                names.contains(column)
+            }));
             values.expressions.push(IndexExpression {
                 name,
                 sql: in_any_session(&sql, tokens),
-                common,
+                is_usable_by_all,
                 built_in,
             });
         }
@@ -132,7 +137,7 @@ impl IndexValues {
 
     /// An expression or predicate, evaluated for the row with this alias. `None` unless any role can evaluate it.
     pub(super) fn of_row(&self, name: &str, row: &str) -> Option<String> {
-        let position = self.expressions.iter().position(|one| one.name == name && one.common)?;
+        let position = self.expressions.iter().position(|one| one.name == name && one.is_usable_by_all)?;
         self.of(row).nth(position)
     }
 
@@ -149,7 +154,7 @@ impl IndexValues {
     /// Keeps the expressions out of clients' writes, so that the service account computes them separately. It is for expressions
     /// that might fail for rows which the index has never seen, and would then fail the client's write.
     pub fn apart_from_writes(mut self) -> Self {
-        self.expressions.iter_mut().for_each(|expression| expression.common = false);
+        self.expressions.iter_mut().for_each(|expression| expression.is_usable_by_all = false);
         self
     }
 
@@ -171,7 +176,7 @@ impl IndexValues {
 
     /// Whether any role's write may evaluate them in its RETURNING.
     pub fn for_all(&self) -> bool {
-        self.expressions.iter().all(|expression| expression.common)
+        self.expressions.iter().all(|expression| expression.is_usable_by_all)
     }
 
     /// Whether they name only built-in functions, operators and types.
@@ -228,7 +233,8 @@ impl IndexValues {
 
 /// Rewrites strings with backslashes so that standard_conforming_strings does not affect them.
 fn in_any_session(sql: &str, tokens: &[Token]) -> String {
-    let (mut spelled, mut end) = (String::with_capacity(sql.len()), 0);
+    let mut spelled = String::with_capacity(sql.len());
+    let mut end = 0;
     for token in tokens {
         let text = &sql[token.span()];
         spelled.push_str(&sql[end..token.start]);

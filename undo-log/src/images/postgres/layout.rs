@@ -15,9 +15,10 @@ use super::{
     folds::{Folds, Others},
     index_values::{IndexValues, KeyParts},
 };
+use crate::images::Compared;
 use atone_sql::postgres::quote;
 use atone_sql::table::{
-    Canonical, Captured, ColumnKind, Datum, Derived, GivenKeys, Key, KeyBytes, Parent, References, Row, Table,
+    Canonical, Captured, ColumnKind, Datum, Derived, GivenKeys, Key, KeyBytes, References, Row, Table,
 };
 use std::{borrow::Cow, collections::BTreeSet};
 
@@ -75,7 +76,7 @@ pub struct Layout {
 }
 
 /// The most characters in the display form of a lock key that is made from a whole row.
-const SHOWN: usize = 200;
+const MAX_SHOWN_CHARS: usize = 200;
 
 impl Layout {
     /// The OID of a stored column's type, or 0 if the layout has no such column. A *stored* column is one that images have, so it
@@ -107,7 +108,7 @@ impl Layout {
     }
 
     /// The indexes of the key columns that only the server can fold.
-    fn folds(&self, table: &Table) -> Vec<usize> {
+    fn folded_key_columns(&self, table: &Table) -> Vec<usize> {
         let folded = |column: &usize| self.forms.get(*column) == Some(&Form::Folded);
         self.key_columns(table).into_iter().filter(folded).collect()
     }
@@ -118,19 +119,23 @@ impl Layout {
         if !self.forms.iter().any(|form| matches!(form, Form::Folded)) {
             return Vec::new();
         }
-        let columns = self.folds(table);
-        let is = |kind: u32| {
+        let columns = self.folded_key_columns(table);
+        let is_folded_type = |kind: u32| {
             let mut fields = self.fields.iter();
             fields.any(|field| field.kind == kind && field.column.is_some_and(|c| columns.contains(&c)))
         };
         let values = record(bytes).unwrap_or_default().into_iter();
-        values.filter_map(|(kind, value)| value.filter(|_| is(kind))).collect()
+        values.filter_map(|(kind, value)| value.filter(|_| is_folded_type(kind))).collect()
     }
 
     /// The stored columns of a binary row, without its keys. None if it is not a row of this table.
     pub fn stored_columns(&self, table: &Table, bytes: &[u8]) -> Option<Row> {
+        let values = record(bytes)?;
+        if !self.fits(bytes) {
+            return None;
+        }
         let mut row = Row::of_nulls(table);
-        for (field, (_, value)) in self.fields.iter().zip(record(bytes).filter(|_| self.fits(bytes))?) {
+        for (field, (_, value)) in self.fields.iter().zip(values) {
             if let Some(column) = field.column {
                 row.0[column] = value.map(|value| field.image_of(value));
             }
@@ -161,29 +166,33 @@ impl Layout {
 
     /// Adds all lock keys to an image. `others` are the row's generated columns and index expressions.
     fn captured(&self, table: &Table, row: Row, others: &Others<'_>, folds: &Folds) -> Option<Captured> {
-        // `whole` skips a key with a NULL, which needs no lock unless it is NULLS NOT DISTINCT. Any other key that cannot be
-        // computed is an error, or its lock would be missed. The flag `across` is true for both sides of a foreign key: see
-        // `canonical`.
-        let whole = |key: &&Key| {
+        // A key with a NULL needs no lock, unless it is NULLS NOT DISTINCT. Any other key that cannot be computed is an error, or
+        // its lock would be missed.
+        let needs_lock = |key: &Key| {
             key.parts.iter().all(|part| row.0[part.column].is_some()) || self.nulls_equal.contains(&key.name)
         };
-        let all = |keys: &[Key], across| {
-            let keys = keys.iter().filter(whole);
-            keys.map(|key| self.canonical(table, key, &row, folds, across)).collect::<Option<Vec<_>>>()
+        let values_to_lock = |keys: &[Key], usage: Compared| {
+            let keys = keys.iter().filter(|key| needs_lock(key));
+            keys.map(|key| self.canonical(table, key, &row, folds, usage)).collect::<Option<Vec<_>>>()
         };
-        let parent = |p: &Parent| Some((p.table.clone(), self.canonical(table, &p.key, &row, folds, true)?));
-        let parents =
-            table.parents.iter().filter(|p| whole(&&p.key)).map(parent).collect::<Option<Vec<_>>>()?;
-        let references = References { referenced: all(&table.referenced, true)?, parents };
-        let key = match table.is_keyless() {
-            true => whole_row(table, &row),
-            false => self.canonical(table, &table.key, &row, folds, false)?,
+
+        let mut parents = Vec::new();
+        for parent in table.parents.iter().filter(|parent| needs_lock(&parent.key)) {
+            let value = self.canonical(table, &parent.key, &row, folds, Compared::AcrossForeignKey)?;
+            parents.push((parent.table.clone(), value));
+        }
+        let referenced = values_to_lock(&table.referenced, Compared::AcrossForeignKey)?;
+        let key = if table.is_keyless() {
+            whole_row(table, &row)
+        } else {
+            self.canonical(table, &table.key, &row, folds, Compared::WithinTable)?
         };
-        let mut row = Captured { key, uniques: all(&table.uniques, false)?, references, row };
+        let uniques = values_to_lock(&table.uniques, Compared::WithinTable)?;
+        let mut row = Captured { key, uniques, references: References { referenced, parents }, row };
 
         // `give` files each derived value as a unique key, a referenced value or a foreign key, whichever its index stands for.
         for index in &table.derived {
-            let value = self.derived(table, index, (&row.row, others), folds);
+            let value = self.derived(table, index, &row.row, others, folds);
             index.give(&mut row, value);
         }
         Some(row)
@@ -195,7 +204,8 @@ impl Layout {
         &self,
         table: &Table,
         index: &Derived,
-        (row, others): (&Row, &Others<'_>),
+        row: &Row,
+        others: &Others<'_>,
         folds: &Folds,
     ) -> Option<Canonical> {
         // The predicate's value is NULL for a row that is outside the partial index.
@@ -219,7 +229,7 @@ impl Layout {
                 (None, _) if self.nulls_equal.contains(&index.name) => parts.null(),
                 // The key is one side of a foreign key, so it needs the encoding that both sides share.
                 (Some(value), Some(ColumnKind::Postgres(kind))) if index.links() => {
-                    parts.value(&linking(kind, value)?, kind, value);
+                    parts.value(&compared_across_foreign_key(kind, value)?, kind, value);
                 }
                 (Some(value), Some(ColumnKind::Postgres(kind))) => {
                     parts.value(&compared(&form, value, folds)?, kind, value);
@@ -239,7 +249,10 @@ impl Layout {
 
             // Only with these forms are the canonical bytes still a value of the type, and equal to the row's.
             let is_kept = matches!(self.forms.get(part.column)?, Form::Plain | Form::Sent | Form::Padded);
-            values.push(is_kept.then(|| value.into())?);
+            if !is_kept {
+                return None;
+            }
+            values.push(value.into());
             canonical = rest;
         }
         (canonical.is_empty() && !table.is_keyless()).then_some(values)
@@ -297,17 +310,21 @@ impl Layout {
         let (row, others) = self.split_keys(table, index_values, bytes)?;
 
         // Take its unique keys, on stored columns and derived. A derived key that `links()` belongs to a foreign key instead.
-        let plain = table.unique_keys();
-        let mut own = Vec::from_iter(plain.filter_map(|key| self.canonical(table, key, &row, folds, false)));
+        let stored_keys = table.unique_keys();
+        let mut own = Vec::from_iter(
+            stored_keys.filter_map(|key| self.canonical(table, key, &row, folds, Compared::WithinTable)),
+        );
         for index in table.derived.iter().filter(|index| !index.links()) {
-            own.extend(self.derived(table, index, (&row, &others), folds));
+            own.extend(self.derived(table, index, &row, &others, folds));
         }
-        let parent = |p: &Parent| Some((p.table.clone(), self.canonical(table, &p.key, &row, folds, true)?));
-        Some(GivenKeys {
-            own,
-            parents: table.parents.iter().filter_map(parent).collect(),
-            ..GivenKeys::default()
-        })
+
+        let mut parents = Vec::new();
+        for parent in &table.parents {
+            if let Some(value) = self.canonical(table, &parent.key, &row, folds, Compared::AcrossForeignKey) {
+                parents.push((parent.table.clone(), value));
+            }
+        }
+        Some(GivenKeys { own, parents, ..GivenKeys::default() })
     }
 
     /// Splits a record of [`KeyParts`] into its stored columns and its other values.
@@ -319,14 +336,15 @@ impl Layout {
     ) -> Option<(Row, Others<'r>)> {
         // The record has the stored key columns, then the generated ones, and then either all index expressions or none. A column
         // of another type shows that the table has changed.
-        let (values, columns) = (record(bytes)?, self.key_columns(table));
+        let values = record(bytes)?;
+        let columns = self.key_columns(table);
         let fields = self.generated_columns(table);
-        let (stored, rest) = values.split_at_checked(columns.len())?;
-        let (generated, rest) = rest.split_at_checked(fields.len())?;
-        if !rest.is_empty() && rest.len() != others.names().len() {
+        let (stored, after_stored) = values.split_at_checked(columns.len())?;
+        let (generated, expressions) = after_stored.split_at_checked(fields.len())?;
+        if !expressions.is_empty() && expressions.len() != others.names().len() {
             return None;
         }
-        let mut others: Others<'_> = others.names().zip(rest.iter().copied()).collect();
+        let mut others: Others<'_> = others.names().zip(expressions.iter().copied()).collect();
         for ((kind, value), field) in generated.iter().zip(fields) {
             if *kind != field.kind {
                 return None;
@@ -346,18 +364,17 @@ impl Layout {
 
     /// The canonical row key of a row of which only the key's columns are known.
     pub fn row_key(&self, table: &Table, row: &Row) -> Option<Canonical> {
-        self.canonical(table, &table.key, row, &Folds::default(), false)
+        self.canonical(table, &table.key, row, &Folds::default(), Compared::WithinTable)
     }
 
     /// A key's canonical value. None if it contains a NULL and is not NULLS NOT DISTINCT, or if a value cannot be made canonical.
-    /// `across` widens integers, because the two sides of a foreign key may differ in size.
     pub(super) fn canonical(
         &self,
         table: &Table,
         key: &Key,
         row: &Row,
         folds: &Folds,
-        across: bool,
+        usage: Compared,
     ) -> Option<Canonical> {
         let mut parts = Parts::new();
         for part in &key.parts {
@@ -369,9 +386,12 @@ impl Layout {
                 continue;
             };
             let ColumnKind::Postgres(name) = &table.columns[part.column].kind else { return None };
-            match across.then(|| integer(name, value)).flatten() {
-                Some(number) => parts.value(&number.to_be_bytes(), name, value),
-                None => parts.value(&compared(self.forms.get(part.column)?, value, folds)?, name, value),
+            if usage == Compared::AcrossForeignKey
+                && let Some(number) = integer(name, value)
+            {
+                parts.value(&number.to_be_bytes(), name, value);
+            } else {
+                parts.value(&compared(self.forms.get(part.column)?, value, folds)?, name, value);
             }
         }
         Some(parts.canonical(&key.name))
@@ -384,7 +404,10 @@ fn whole_row(table: &Table, row: &Row) -> Canonical {
         (ColumnKind::Postgres(kind), Some(value)) => shown(kind, value),
         _ => "NULL".to_owned(),
     });
-    Canonical::of_whole_row(row, values.collect::<Vec<_>>().join(", ").chars().take(SHOWN).collect())
+    Canonical::of_whole_row(
+        row,
+        values.collect::<Vec<_>>().join(", ").chars().take(MAX_SHOWN_CHARS).collect(),
+    )
 }
 
 /// A key value under construction.
@@ -440,7 +463,7 @@ fn compared<'a>(form: &Form, value: &'a [u8], folds: &'a Folds) -> Option<Cow<'a
 
 /// The canonical bytes across a foreign key whose columns are compared as this type. Every whole number takes eight bytes, so
 /// that an integer of any size matches an equal `numeric`.
-fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
+fn compared_across_foreign_key(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
     let whole = |number: i64| number.to_be_bytes().to_vec();
     match kind {
         "pg_catalog.numeric" => whole_numeric(value).map(whole).or_else(|| Form::Numeric.canonical(value)),
@@ -457,7 +480,10 @@ fn whole_numeric(value: &[u8]) -> Option<i64> {
     let [_, weight @ 0..=4, sign @ (0 | 0x4000), _, ref digits @ ..] = words[..] else { return None };
     let places = usize::from(weight) + 1;
     let number = (0..places).fold(0, |sum, at| sum * 10_000 + digits.get(at).copied().map_or(0, i128::from));
-    i64::try_from(if sign == 0 { number } else { -number }).ok().filter(|_| digits.len() <= places)
+    if digits.len() > places {
+        return None;
+    }
+    i64::try_from(if sign == 0 { number } else { -number }).ok()
 }
 
 /// The value of an `int2`, `int4` or `int8`. `None` for any other type.

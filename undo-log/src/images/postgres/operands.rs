@@ -27,10 +27,10 @@ struct Family {
 }
 
 const FAMILIES: [Family; 9] = [
-    // Some drivers send every number as `numeric` (1700) or `float8`. 20, 21 and 23 are `int8`, `int2` and `int4`.
+    // Some drivers send every number as `numeric` or `float8`.
     Family {
         names: &["int2", "int4", "int8", "smallint", "int", "integer", "bigint"],
-        oids: &[20, 21, 23, FLOAT8, 1700],
+        oids: &[INT8, INT2, INT4, FLOAT8, NUMERIC],
     },
     Family { names: &["bool", "boolean"], oids: &[16] },
     Family { names: &["bytea"], oids: &[17] },
@@ -39,10 +39,14 @@ const FAMILIES: [Family; 9] = [
     Family { names: &["date"], oids: &[1082] },
     Family { names: &["timestamp"], oids: &[1114] },
     Family { names: &["timestamptz"], oids: &[1184] },
-    Family { names: &["numeric", "decimal"], oids: &[20, 21, 23, 1700] },
+    Family { names: &["numeric", "decimal"], oids: &[INT8, INT2, INT4, NUMERIC] },
 ];
 
+const INT8: u32 = 20;
+const INT2: u32 = 21;
+const INT4: u32 = 23;
 const FLOAT8: u32 = 701;
+const NUMERIC: u32 = 1700;
 
 /// The digits of an integer that stay exact when the server compares it as a `float8`.
 const EXACT_DIGITS: usize = 15;
@@ -61,10 +65,11 @@ const INFERRED_OIDS: [u32; 2] = [0, 705];
 pub fn operand_value(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '_>) -> Option<Datum> {
     let (name, family) = family_of(kind)?;
     let bare = without_casts(operand, family, "");
-    if name == "bool"
-        && let Some(truth) = ["false", "true"].iter().position(|word| bare.eq_ignore_ascii_case(word))
-    {
-        return Some([u8::from(truth == 1)].into());
+    if name == "bool" && bare.eq_ignore_ascii_case("false") {
+        return Some([0].into());
+    }
+    if name == "bool" && bare.eq_ignore_ascii_case("true") {
+        return Some([1].into());
     }
     let value = converted(name, family, argument_of(bare, arguments)?)?;
     // A cast from a number to text may write it in another way: `007::text` is `'7'`.
@@ -79,12 +84,13 @@ pub fn array_values(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '
 
     // Find the type of the elements. A binary array names it. For an array in text it follows from the declared type, or is 0 if
     // the server infers that.
-    let declared = ARRAYS.iter().find(|(oid, _)| *oid == array.kind).map(|(_, element)| *element);
-    let (kind, elements) = match array.binary {
-        true => binary_elements(&array.value)?,
-        false => {
-            (declared.or(INFERRED_OIDS.contains(&array.kind).then_some(0))?, text_elements(&array.value)?)
-        }
+    let (kind, elements) = if array.binary {
+        binary_elements(&array.value)?
+    } else if INFERRED_OIDS.contains(&array.kind) {
+        (0, text_elements(&array.value)?)
+    } else {
+        let (_, element_type) = ARRAYS.iter().find(|(oid, _)| *oid == array.kind)?;
+        (*element_type, text_elements(&array.value)?)
     };
     let convert =
         |value| converted(name, family, Argument { kind, binary: array.binary, value: Cow::Borrowed(value) });
@@ -129,10 +135,10 @@ fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<
         "date" => days(&argument),
         "timestamp" | "timestamptz" => microseconds(&argument, name == "timestamptz"),
         "numeric" if !argument.binary => to_numeric(&from_text(value)?).map(Datum::from),
-        // The parameter is a binary `int8`, `int2` or `int4`.
-        "numeric" if [20, 21, 23].contains(&argument.kind) => {
-            to_numeric(&i64::from_be_bytes(argument.into_binary("int8")?[..].try_into().ok()?).into())
-                .map(Datum::from)
+        "numeric" if [INT8, INT2, INT4].contains(&argument.kind) => {
+            let int8 = argument.into_binary("int8")?;
+            let number = i64::from_be_bytes(int8[..].try_into().ok()?);
+            to_numeric(&number.into()).map(Datum::from)
         }
         "numeric" => to_numeric(&from_numeric(value)?).map(Datum::from),
         // Images are in UTF-8.
@@ -144,8 +150,10 @@ fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<
 /// The type of the elements of a one-dimensional array in binary format, and those that are not NULL.
 fn binary_elements(array: &[u8]) -> Option<(u32, Vec<&[u8]>)> {
     // The header has the dimensions, a flag, the type, the length and the lower bound.
-    let (header, mut rest) =
-        array.split_first_chunk::<20>().filter(|(header, _)| header.starts_with(&[0, 0, 0, 1]))?;
+    let (header, mut rest) = array.split_first_chunk::<20>()?;
+    if !header.starts_with(&1_u32.to_be_bytes()) {
+        return None;
+    }
     let mut elements = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
         rest = after;
@@ -161,12 +169,17 @@ fn binary_elements(array: &[u8]) -> Option<(u32, Vec<&[u8]>)> {
 fn text_elements(array: &[u8]) -> Option<Vec<&[u8]>> {
     let list = array.strip_prefix(b"{")?.strip_suffix(b"}")?;
     let mut elements = Vec::new();
-    for item in list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).filter(|_| !list.is_empty()) {
+    if list.is_empty() {
+        return Some(elements);
+    }
+    for item in list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
         let element = item.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(item);
         if element.iter().any(|byte| b"{}\"\\".contains(byte) || byte.is_ascii_control()) {
             return None;
         }
-        elements.extend((!item.eq_ignore_ascii_case(b"NULL")).then_some(element));
+        if !item.eq_ignore_ascii_case(b"NULL") {
+            elements.push(element);
+        }
     }
     Some(elements)
 }
@@ -237,14 +250,12 @@ fn microseconds(argument: &Argument<'_>, has_zone: bool) -> Option<Datum> {
 
     // The server takes a leap second for the next minute, so such a text is left to it. Any other must be a date, perhaps
     // followed by a time.
-    let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(":60"))?;
-    let is_plain = value.iter().all(|byte| byte.is_ascii_digit() || b"-: T.+Z".contains(byte));
-    if !is_plain
-        || !matches!(
-            value,
-            [_, _, _, _, b'-', _, _, b'-', _, _] | [_, _, _, _, b'-', _, _, b'-', _, _, _, _, _, b':', ..]
-        )
-    {
+    let text = std::str::from_utf8(value).ok()?;
+    let has_leap_second = text.contains(":60");
+    let has_iso_characters = value.iter().all(|byte| byte.is_ascii_digit() || b"-: T.+Z".contains(byte));
+    let is_date = matches!(value, [_, _, _, _, b'-', _, _, b'-', _, _]);
+    let is_date_with_time = matches!(value, [_, _, _, _, b'-', _, _, b'-', _, _, _, _, _, b':', ..]);
+    if has_leap_second || !has_iso_characters || !(is_date || is_date_with_time) {
         return None;
     }
     let moment =
@@ -252,5 +263,8 @@ fn microseconds(argument: &Argument<'_>, has_zone: bool) -> Option<Datum> {
     let nanoseconds = moment.duration_since(date(2000, 1, 1).into()).as_nanos();
 
     // The server would round a fraction of a microsecond.
-    (nanoseconds % 1000 == 0).then_some(i64::try_from(nanoseconds / 1000).ok()?.to_be_bytes().into())
+    if nanoseconds % 1000 != 0 {
+        return None;
+    }
+    Some(i64::try_from(nanoseconds / 1000).ok()?.to_be_bytes().into())
 }

@@ -176,7 +176,10 @@ fn constant_rows(
             Evaluated::BuiltIns => built_in_value(value),
         }
     };
-    let rows = Some(rows.items()).filter(|rows| rows.len() <= LISTED)?;
+    let rows = rows.items();
+    if rows.len() > LISTED {
+        return None;
+    }
     rows.into_iter().map(|row| Some(row.tuple()?.into_iter().map(constant).collect())).collect()
 }
 
@@ -273,10 +276,14 @@ impl ProposedRows {
             Source::Arrays(arrays) => has_value(arrays, place),
             Source::Query(_) => true,
         };
-        let places: BTreeMap<usize, usize> = columns
-            .iter()
-            .filter_map(|column| Some((place_of(*column).filter(|place| is_usable(*place))?, *column)))
-            .collect();
+        let mut places = BTreeMap::new();
+        for &column in columns {
+            if let Some(place) = place_of(column)
+                && is_usable(place)
+            {
+                places.insert(place, column);
+            }
+        }
         let source = self.source_of(keys, &places, given, params)?;
 
         // Give each column its name, and fill in the defaults.
@@ -315,7 +322,7 @@ impl ProposedRows {
         given: Values<'_>,
         params: &mut Vec<usize>,
     ) -> Option<String> {
-        let last = *places.keys().next_back()?;
+        let last_place = *places.keys().next_back()?;
 
         // One row as a list of casts. Each value is wrapped in a call of `function`, or only in parentheses if that is empty.
         let mut values_of = |row: &[Option<Fragment>], function: &str| {
@@ -325,19 +332,20 @@ impl ProposedRows {
             });
             Some(values.collect::<Option<Vec<_>>>()?.join(", "))
         };
-        let (query, named): (String, Vec<usize>) = match &self.source {
+        let query = match &self.source {
             Source::Values(rows) => {
                 let rows = rows.iter().map(|row| values_of(row, "")).collect::<Option<Vec<_>>>()?;
-                (format!("VALUES ({})", rows.join("), (")), places.keys().copied().collect())
+                format!("VALUES ({})", rows.join("), ("))
             }
-            Source::Arrays(arrays) => (
-                format!("SELECT {}", values_of(arrays, "pg_catalog.unnest")?),
-                places.keys().copied().collect(),
-            ),
-            // A query's select list is kept whole, so every position up to the last that is needed gets a name.
-            Source::Query(query) => (query.fill(given, params)?, (0..=last).collect()),
+            Source::Arrays(arrays) => format!("SELECT {}", values_of(arrays, "pg_catalog.unnest")?),
+            Source::Query(query) => query.fill(given, params)?,
         };
-        let names = Vec::from_iter(named.iter().map(|place| format!("c{place}")));
+        let selected_places: Vec<usize> = match &self.source {
+            Source::Values(_) | Source::Arrays(_) => places.keys().copied().collect(),
+            // A query's select list is kept whole, so every position up to the last that is needed gets a name.
+            Source::Query(_) => (0..=last_place).collect(),
+        };
+        let names = Vec::from_iter(selected_places.iter().map(|place| format!("c{place}")));
         Some(format!("({query}) s ({})", names.join(", ")))
     }
 }

@@ -122,26 +122,29 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
     let keys: BTreeSet<&[u8]> = made.iter().map(|row| &*row.key.bytes).collect();
     let mut lost = Lost::of(table, taken.into_iter().filter(|row| !keys.contains(&*row.key.bytes)));
 
-    // `net` first collects only the new rows. The other lists are appended to it below.
-    let (mut net, mut stayed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut gone, mut replaced) = (Vec::new(), Vec::new());
+    let mut new = Vec::new();
+    let mut moved = Vec::new();
+    let mut stayed = Vec::new();
+    let mut gone = Vec::new();
+    let mut replaced = Vec::new();
 
     // Classify each created row. If an old row had its key, the row was updated in place (`stayed`). But if its GENERATED ALWAYS
     // identity value differs, which an undo cannot set by UPDATE, it has `replaced` the old row, and that is `gone`. A row with a
     // new key has `moved` there if one of the `lost` rows fits it, and is otherwise new.
     for row in made {
         match before.remove(&row.key.bytes) {
-            Some(was) if lost.same_number(&was, row) => stayed.push(Net::Was(was)),
+            Some(was) if lost.has_same_identity(&was, row) => stayed.push(Net::Was(was)),
             Some(was) => {
                 gone.push(Net::Gone(was));
                 replaced.push(Net::New(row.clone()));
             }
             None => match lost.take(row) {
                 Some(from) => moved.push(Net::Moved(from, row.clone())),
-                None => net.push(Net::New(row.clone())),
+                None => new.push(Net::New(row.clone())),
             },
         }
     }
+    let mut net = new;
     net.extend(moved);
     net.extend(stayed);
     net.extend(lost.rows.into_iter().flatten().map(Net::Gone));
@@ -157,46 +160,60 @@ struct Lost<'t> {
     /// The deleted rows. An entry becomes `None` when a created row is paired with it.
     rows: Vec<Option<Captured>>,
     /// Indexes into `rows`, by each value of the row that foreign keys may reference.
-    referred: BTreeMap<Canonical, usize>,
+    by_referenced_value: BTreeMap<Canonical, usize>,
     /// Indexes into `rows`, by the values of the non-key columns.
-    rest: BTreeMap<Row, Vec<usize>>,
+    by_other_columns: BTreeMap<Row, Vec<usize>>,
 }
 
 impl<'t> Lost<'t> {
     fn of(table: &'t Table, rows: impl Iterator<Item = Captured>) -> Self {
-        let mut lost = Self { table, rows: Vec::new(), referred: BTreeMap::new(), rest: BTreeMap::new() };
+        let mut lost = Self {
+            table,
+            rows: Vec::new(),
+            by_referenced_value: BTreeMap::new(),
+            by_other_columns: BTreeMap::new(),
+        };
         for row in rows {
             let at = lost.rows.len();
-            lost.referred.extend(row.references.referenced.iter().map(|key| (key.clone(), at)));
-            lost.rest.entry(lost.rest_of(&row)).or_default().push(at);
+            lost.by_referenced_value.extend(row.references.referenced.iter().map(|key| (key.clone(), at)));
+            lost.by_other_columns.entry(lost.without_key(&row)).or_default().push(at);
             lost.rows.push(Some(row));
         }
         lost
     }
 
     /// A row without its key columns.
-    fn rest_of(&self, row: &Captured) -> Row {
-        let mut rest = row.row.clone();
-        self.table.key.parts.iter().for_each(|part| rest.0[part.column] = None);
-        rest
+    fn without_key(&self, row: &Captured) -> Row {
+        let mut other_columns = row.row.clone();
+        self.table.key.parts.iter().for_each(|part| other_columns.0[part.column] = None);
+        other_columns
     }
 
     /// Whether both have the same GENERATED ALWAYS identity value, if there is such a column. `auto_increment` is its index.
-    fn same_number(&self, one: &Captured, other: &Captured) -> bool {
+    fn has_same_identity(&self, one: &Captured, other: &Captured) -> bool {
         self.table.auto_increment.is_none_or(|always| one.row.0[always] == other.row.0[always])
     }
 
     /// Removes and returns the deleted row that the created `row` was before its key changed. That is one with a referenced value
     /// in common, or else one with the same non-key columns. It must have the same identity value. `None` if `row` is new.
     fn take(&mut self, row: &Captured) -> Option<Captured> {
-        let rest = self.rest_of(row);
+        let other_columns = self.without_key(row);
 
         // Rows with equal non-key columns are interchangeable. Candidates are popped, so that none is tried twice.
-        let mut like = self.rest.remove(&rest).unwrap_or_default();
-        let is = |at: &usize| self.rows[*at].as_ref().is_some_and(|was| self.same_number(was, row));
-        let mut referred = row.references.referenced.iter().filter_map(|key| self.referred.get(key).copied());
-        let found = referred.find(is).or_else(|| std::iter::from_fn(|| like.pop()).find(is));
-        self.rest.insert(rest, like);
+        let mut candidates = self.by_other_columns.remove(&other_columns).unwrap_or_default();
+        let may_have_moved_here =
+            |at: &usize| self.rows[*at].as_ref().is_some_and(|was| self.has_same_identity(was, row));
+        let mut with_shared_value =
+            row.references.referenced.iter().filter_map(|key| self.by_referenced_value.get(key).copied());
+        let mut found = with_shared_value.find(may_have_moved_here);
+        while found.is_none()
+            && let Some(candidate) = candidates.pop()
+        {
+            if may_have_moved_here(&candidate) {
+                found = Some(candidate);
+            }
+        }
+        self.by_other_columns.insert(other_columns, candidates);
         self.rows[found?].take()
     }
 }

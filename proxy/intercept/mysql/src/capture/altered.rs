@@ -41,7 +41,7 @@ pub(crate) async fn recapture(
         let new = mysql.read_table(&before.schema, &before.name).await.map_err(CommitError::Backend)?;
         let Some(new) = new.filter(|new| extends(new, old)) else { return Ok(None) };
         if let Ok(table) = &new.table
-            && (&table.columns, &table.insert_order) != (&before.columns, &before.insert_order)
+            && (table.columns != before.columns || table.insert_order != before.insert_order)
         {
             // `assumed_columns` lists the tables with a write whose capture relied on the old list of columns, such as an INSERT
             // that names no columns. That write may have had other rows than were captured. In a table without a key, the
@@ -54,18 +54,26 @@ pub(crate) async fn recapture(
         current.push(new);
     }
 
-    // Read the after images under the new definitions, and fill in the new columns of the before images. `false`: the server's
-    // count of opened tables is not read with them.
-    current.into_iter().enumerate().for_each(|(at, entry)| branch.redefine(at, entry));
-    let after = read_after_images(server, branch, false).await?;
-    Ok(incomplete.into_iter().try_for_each(|image| complete(branch, image, &after)).map(|()| after))
+    // Read the after images under the new definitions, and fill in the new columns of the before images.
+    for (at, entry) in current.into_iter().enumerate() {
+        branch.redefine(at, entry);
+    }
+    let counts_opened_tables = false;
+    let after = read_after_images(server, branch, counts_opened_tables).await?;
+    for image in incomplete {
+        if complete(branch, image, &after).is_none() {
+            return Ok(None);
+        }
+    }
+    Ok(Some(after))
 }
 
 /// Whether the new definition at most adds columns to the old one. It must have the same keys, triggers and cascades, and the
 /// same expressions that depend on the session, mostly on its time zone (`zoned`).
 fn extends(new: &Entry, old: &Entry) -> bool {
     let (Ok(table), Ok(before)) = (&new.table, &old.table) else { return false };
-    (&new.triggers, &new.cascades) == (&old.triggers, &old.cascades)
+    new.triggers == old.triggers
+        && new.cascades == old.cascades
         && new.as_mysql().zoned == old.as_mysql().zoned
         && table.has_the_keys_of(before)
         && before.columns.iter().all(|column| table.columns.contains(column))
@@ -82,8 +90,10 @@ async fn add_columns(
 ) -> Result<Vec<Incomplete>, CommitError> {
     // For each column of the new definition: its index in the old one, or `None` if it is new.
     let places: Vec<Option<usize>> = table.columns.iter().map(|column| before.column(&column.name)).collect();
-    let widen =
-        |image: &mut Captured| image.row = Row(places.iter().map(|at| image.row.0[(*at)?].take()).collect());
+    let widen = |image: &mut Captured| {
+        let values = places.iter().map(|place| place.and_then(|old_index| image.row.0[old_index].take()));
+        image.row = Row(values.collect());
+    };
     let mut images = Vec::new();
     for (change, own) in branch.changes.iter_mut().enumerate().filter(|(_, change)| change.table() == at) {
         // Widen the images of new rows here: of a row under its new key (`Moved`), and of inserted rows that have been read

@@ -116,18 +116,24 @@ pub(crate) async fn capture_by_key(
 ) -> Result<Shortcut, WriteError> {
     let plan = job.plan;
     let write = &job.plan.write;
-    let table = branch.table(&plan.entry);
-    let description = table_of(&plan.entry)?;
+    let table_index = branch.table(&plan.entry);
+    let table = table_of(&plan.entry)?;
 
     // Build the multi-statement. The after image's query clears the write's warnings, and only a second run could get them back.
     // So that query is added only if the write can run again. `image_of_inserts` builds it, because that reads rows by their
     // keys. `Batch` has the write with the queries before it.
     let reads_after_image = job.autocommit && write.verb == Verb::Update && job.is_repeatable();
-    let key = plan.named.as_ref().filter(|_| reads_after_image);
-    let after_query =
-        key.and_then(|key| mysql_images::image_of_inserts(description, std::slice::from_ref(key)).pop());
+    let after_query = match &plan.named {
+        Some(key) if reads_after_image => {
+            mysql_images::image_of_inserts(table, std::slice::from_ref(key)).pop()
+        }
+        Some(_) | None => None,
+    };
     let Some(mut batch) = Batch::new(link, job) else { return Ok(Shortcut::NeedsSteps) };
-    batch.payload.extend(after_query.iter().flat_map(|query| "\n; ".bytes().chain(query.bytes())));
+    if let Some(query) = &after_query {
+        batch.payload.extend_from_slice(b"\n; ");
+        batch.payload.extend_from_slice(query.as_bytes());
+    }
 
     // Run it. In autocommit, also get the server's count of opened tables. An unchanged count is a cheap proof for the commit
     // that no DDL has run. `split` takes the results from the write's own onward, so the last one left in `leading` is the before
@@ -147,11 +153,11 @@ pub(crate) async fn capture_by_key(
 
     // Decode the images, and fail unless the write has matched as many rows as were read. Without usable after images, phase one
     // reads them.
-    let before = before_images(plan, description, before_rows)?.0;
+    let (before, _) = before_images(plan, table, before_rows)?;
     verify_count(&link.server, plan, before.len(), &ok)?;
     let after = match after_image {
         Some(QueryResult::Rows(rows)) => {
-            rows.into_iter().map(|row| mysql_images::decode(description, row)).collect()
+            rows.into_iter().map(|row| mysql_images::decode(table, row)).collect()
         }
         Some(QueryResult::Error(error)) => return Err(WriteError::Server(error)),
         _ => None,
@@ -164,16 +170,15 @@ pub(crate) async fn capture_by_key(
         Verb::Delete => job.autocommit.then(AfterImages::default),
         Verb::Update | Verb::Insert => after
             .filter(has_same_keys)
-            .map(|after| after.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
+            .map(|after| after.into_iter().map(|row| ((table_index, row.key.bytes.clone()), row)).collect()),
     };
 
     // Add the row to the branch. `locked` is the time since which the transaction has held the table's metadata lock, and so has
     // kept DDL out. `may_change_references` notes that a foreign-key column or a referenced one was assigned.
     statement.locked = Some(Instant::now());
     statement.opened = opened;
-    branch.may_change_references |=
-        write.verb == Verb::Update && description.assigns_references(&write.assigned);
-    branch.captured(table, before, write.verb == Verb::Delete);
+    branch.may_change_references |= write.verb == Verb::Update && table.assigns_references(&write.assigned);
+    branch.captured(table_index, before, write.verb == Verb::Delete);
 
     // Keep what the client would see without the proxy's queries: FOUND_ROWS(), and the tracked state of its transaction.
     link.note_matched(write.verb, &ok);
@@ -181,41 +186,43 @@ pub(crate) async fn capture_by_key(
 
     // The write's OK packet says that more results follow, but the client does not get the after image. So that flag is cleared,
     // and the packet is rebuilt with its changes of session state.
-    let last = OkPacket { status: ok.status & !MORE_RESULTS, ..ok.clone() };
+    let final_ok = OkPacket { status: ok.status & !MORE_RESULTS, ..ok.clone() };
     let payload = if after_query.is_some() {
-        changes::replaced(&payload, &last, &changes::of(&payload, &ok)).into()
+        changes::replaced(&payload, &final_ok, &changes::of(&payload, &ok)).into()
     } else {
         payload
     };
-    Ok(Shortcut::Captured(Ran { payload, ok: last, returned: None, diagnostics: None, step: None }))
+    Ok(Shortcut::Captured(Ran { payload, ok: final_ok, returned: None, diagnostics: None, step: None }))
 }
 
 /// Runs a write whose before image an earlier `SELECT … FOR UPDATE` of the transaction has read, if there is such an image.
-/// `table` is the index of its table in the branch.
+/// `table_index` is the index of its table in the branch.
 pub(crate) async fn capture_locked_row(
     link: &mut Link,
     branch: &mut Branch,
-    table: usize,
+    table_index: usize,
     job: Job<'_>,
 ) -> Result<Shortcut, WriteError> {
     let plan = job.plan;
     let write = &job.plan.write;
-    let is_plain = plan.key_change.is_none() && write.stable && link.settings.is_real_table(&plan.entry.name);
-    let key = plan.named.as_ref().filter(|_| is_plain);
-    let Some(row) = key.and_then(|key| take_image(branch, table, key)) else {
+    let Some(key) = &plan.named else { return Ok(Shortcut::NeedsSteps) };
+    if plan.key_change.is_some() || !write.stable || !link.settings.is_real_table(&plan.entry.name) {
         return Ok(Shortcut::NeedsSteps);
-    };
+    }
+    let Some(row) = take_image(branch, table_index, key) else { return Ok(Shortcut::NeedsSteps) };
     refuse_too_large(&link.resource, branch, 1, row.row.size())?;
 
-    // The write runs as it is, without a rewritten text (`None`), and generates no keys (`false`).
-    let ran = send_write(link, job, None, false).await?;
+    // The write runs as it is, without a rewritten text.
+    let generates_keys = false;
+    let ran = send_write(link, job, None, generates_keys).await?;
     // The write names the row by key, but the rest of its condition may not hold. It then matches nothing, and no image is kept.
-    let captured = Vec::from_iter((rows_matched(&link.server, write.verb, &ran.ok) > 0).then_some(row));
+    let has_matched = rows_matched(&link.server, write.verb, &ran.ok) > 0;
+    let captured = if has_matched { vec![row] } else { Vec::new() };
     verify_count(&link.server, plan, captured.len(), &ran.ok)?;
     branch.specific.last_statement.locked = Some(Instant::now());
     branch.may_change_references |=
         write.verb == Verb::Update && table_of(&plan.entry)?.assigns_references(&write.assigned);
-    branch.captured(table, captured, write.verb == Verb::Delete);
+    branch.captured(table_index, captured, write.verb == Verb::Delete);
     Ok(Shortcut::Captured(ran))
 }
 

@@ -4,7 +4,7 @@
 //! a locking read finds all children.
 //!
 //! Those rows are added to the statement's *watch* (`super::watch`): the rows that are read before and after it, and compared.
-//! `watch.0` has one element for each table, with its rows `before` and `after` the statement. A `Captured` is a row image with
+//! `watch.tables` has one element for each table, with its rows `before` and `after` the statement. A `Captured` is a row image with
 //! its lock keys. A `Reference` is a foreign key, with the `child` table's schema and name, and pairs of child and parent
 //! `columns`.
 //!
@@ -16,7 +16,7 @@ use super::{
     compare::add_late_rows,
     images,
     steps::{first_queries, refuse_too_large},
-    watch::Watch,
+    watch::{NewValues, Watch},
     write_error::{WriteError, altered, refused, table_of},
 };
 use crate::{
@@ -60,40 +60,41 @@ pub(crate) async fn watch_with_children(
     watch: &mut Watch,
     written: Vec<Written>,
 ) -> Result<(), WriteError> {
-    // The last argument of `add`, `only_null`, says that the changing columns can only become NULL. That is false for the
-    // statement's own rows, which may get any values.
     for Written { entry, rows, effect } in &written {
         let at = watch.table(entry);
-        watch.0[at].add(rows, effect, false);
+        watch.tables[at].add(rows, effect, NewValues::Any);
     }
     // The values whose children are known, by parent table, foreign key and effect.
     let mut followed: HashMap<_, BTreeSet<Vec<String>>> = HashMap::new();
 
     // Follow the foreign keys breadth first, and each parent value only once.
-    let mut open = VecDeque::from(written);
-    while let Some(Written { entry, rows, effect }) = open.pop_front() {
+    let mut to_follow = VecDeque::from(written);
+    while let Some(Written { entry, rows, effect }) = to_follow.pop_front() {
         let (count, bytes) = watch.size();
         refuse_too_large(&link.resource, branch, count, bytes)?;
         let table = table_of(&entry)?;
-        for (key, passed_on) in effect.cascades(&entry) {
-            let id = (entry.name.clone(), key.child.clone(), key.columns.clone(), effect.clone());
+        for (foreign_key, passed_on) in effect.cascades(&entry) {
+            let id =
+                (entry.name.clone(), foreign_key.child.clone(), foreign_key.columns.clone(), effect.clone());
             let known = followed.entry(id).or_default();
-            let values = referenced_values(table, key, &rows).ok_or_else(altered)?;
+            let values = referenced_values(table, foreign_key, &rows).ok_or_else(altered)?;
             let values: Vec<_> = values.into_iter().filter(|value| known.insert(value.clone())).collect();
             if values.is_empty() {
                 continue;
             }
 
             // Refuse the write if the children's change could not be captured.
-            let child = link.mysql.table(&key.child.0, &key.child.1).await?;
-            if let Some(why) = key.unfollowable(table, child.as_deref()) {
+            let (child_schema, child_name) = &foreign_key.child;
+            let child = link.mysql.table(child_schema, child_name).await?;
+            if let Some(why) = foreign_key.unfollowable(table, child.as_deref()) {
                 return Err(refused(&entry.name, &why));
             }
             let child = child.ok_or_else(altered)?;
 
-            // Without queries and without a BEGIN (`false`), this only checks that no temporary table hides the child table.
-            first_queries(link, &[&child], false, &[]).await?;
-            let rows = lock_children(&mut link.server, &child, key, &values).await?;
+            // Without queries and without a BEGIN, this only checks that no temporary table hides the child table.
+            let begins = false;
+            first_queries(link, &[&child], begins, &[]).await?;
+            let rows = lock_children(&mut link.server, &child, foreign_key, &values).await?;
 
             // A cascade fires no trigger, but its undo does. So the child's triggers may forbid the write too.
             if !rows.is_empty()
@@ -102,15 +103,17 @@ pub(crate) async fn watch_with_children(
                     .trigger_refusal(&child, &Firing::of_cascade(passed_on.deletes), &link.resource.rules)
                     .await?
             {
-                return Err(refused(&entry.name, &key.unprotected(&why)));
+                return Err(refused(&entry.name, &foreign_key.unprotected(&why)));
             }
 
-            // Watch the children, and queue them as parents in turn. If the parent is only deleted, its `effect` has no columns.
-            // A column of the child can then only become NULL, so `only_null` is true.
+            // Watch the children, and queue them as parents in turn. If the parent is only deleted, a column of the child can only
+            // become NULL.
+            let is_only_deleted = effect.columns.is_empty();
+            let new_values = if is_only_deleted { NewValues::OnlyNull } else { NewValues::Any };
             let at = watch.table(&child);
-            watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
-            watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
-            open.push_back(Written { entry: child, rows, effect: passed_on });
+            watch.tables[at].add(&rows, &passed_on, new_values);
+            watch.tables[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
+            to_follow.push_back(Written { entry: child, rows, effect: passed_on });
         }
     }
     Ok(())
@@ -142,39 +145,48 @@ pub(crate) async fn find_moved_children(
     branch: &mut Branch,
     watch: &mut Watch,
 ) -> Result<(), WriteError> {
-    // Try each watched table as a parent. One whose rows are only deleted has no `effect.columns`, and moves no child.
-    let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
-    while let Some(parent) = open.pop_front() {
-        let entry = watch.0[parent].entry.clone();
-        let effect = watch.0[parent].effect.clone();
+    // Try each watched table as a parent.
+    let mut parents: VecDeque<usize> = (0..watch.tables.len()).collect();
+    while let Some(parent) = parents.pop_front() {
+        let entry = watch.tables[parent].entry.clone();
+        let effect = watch.tables[parent].effect.clone();
         let table = table_of(&entry)?;
-        for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
+        // A parent whose rows are only deleted moves no child.
+        if effect.columns.is_empty() {
+            continue;
+        }
+        for (foreign_key, passed_on) in effect.cascades(&entry) {
             // Find the watched child table, if the cascade assigns a column of its primary key.
-            let moves = |child: &Table| {
-                (&child.schema, &child.name) == (&key.child.0, &key.child.1)
+            let (child_schema, child_name) = &foreign_key.child;
+            let is_moved_child = |child: &Table| {
+                child.schema == *child_schema
+                    && child.name == *child_name
                     && passed_on.assigns(child, &child.key)
             };
-            let Some(child) = watch.0.iter().position(|w| w.entry.table.as_ref().is_ok_and(moves)) else {
+            let Some(child) =
+                watch.tables.iter().position(|w| w.entry.table.as_ref().is_ok_and(is_moved_child))
+            else {
                 continue;
             };
 
             // Nothing has moved if the parents have kept their values, and all children were found again.
-            let values = |rows| referenced_values(table, key, rows).ok_or_else(altered);
-            let before = values(&watch.0[parent].before)?;
-            let after = values(&watch.0[parent].after)?;
-            if before == after && watch.0[child].after.len() == watch.0[child].before.len() {
+            let values = |rows| referenced_values(table, foreign_key, rows).ok_or_else(altered);
+            let before = values(&watch.tables[parent].before)?;
+            let after = values(&watch.tables[parent].after)?;
+            if before == after && watch.tables[child].after.len() == watch.tables[child].before.len() {
                 continue;
             }
 
             // Read the children of the parents' new values, and add those that are missing to the child's `after` rows.
-            let child_entry = watch.0[child].entry.clone();
-            let known = watch.0[child].after.len();
-            let rows = lock_children(&mut link.server, &child_entry, key, &Vec::from_iter(after)).await?;
-            add_late_rows(link, branch, &mut watch.0[child], rows).await?;
+            let child_entry = watch.tables[child].entry.clone();
+            let count_before = watch.tables[child].after.len();
+            let rows =
+                lock_children(&mut link.server, &child_entry, foreign_key, &Vec::from_iter(after)).await?;
+            add_late_rows(link, branch, &mut watch.tables[child], rows).await?;
 
             // The children that have moved may have children of their own.
-            if watch.0[child].after.len() > known {
-                open.push_back(child);
+            if watch.tables[child].after.len() > count_before {
+                parents.push_back(child);
             }
         }
     }

@@ -17,7 +17,7 @@
 use super::{
     images,
     steps::{refuse_inexact, refuse_too_large},
-    watch::{Difference, Watch, Watched},
+    watch::{Difference, KeptRows, NewValues, Watch, Watched, WatchedScope},
     write_error::{WriteError, aborted, altered, table_of, too_many},
 };
 use crate::{link::Link, plan::RowEffect, transaction::Branch};
@@ -56,23 +56,24 @@ pub(crate) async fn read_as_service(
 /// The last step before the statement. It refuses JSON values that the undo could not restore, and reads the scope of each table
 /// without a key.
 pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
-    for watched in watch.0.iter_mut().filter(|watched| !watched.before.is_empty()) {
+    for watched in watch.tables.iter_mut().filter(|watched| !watched.before.is_empty()) {
         let table = table_of(&watched.entry)?;
         let effect = &watched.effect;
 
-        // The closure selects the columns that the undo will write. Those are all columns of a row that it inserts again, and
-        // otherwise only those that may change.
+        // The undo writes all columns of a row that it inserts again, and otherwise only those that may change.
         let reinserted = effect.deletes || table.is_keyless() || effect.assigns(table, &table.key);
-        refuse_inexact(&mut link.server, table, &watched.before, |column| {
-            let is_set = |name: &String| table.column(name) == Some(column);
-            reinserted || effect.changes(table, column) || watched.entry.columns_set_by_triggers().any(is_set)
-        })
-        .await?;
+        let is_written_by_undo = |column| {
+            let is_this_column = |name: &String| table.column(name) == Some(column);
+            reinserted
+                || effect.changes(table, column)
+                || watched.entry.columns_set_by_triggers().any(is_this_column)
+        };
+        refuse_inexact(&mut link.server, table, &watched.before, is_written_by_undo).await?;
         if table.is_keyless() {
             let query = watched.scope_of_rows(table).ok_or_else(altered)?.query(table);
             let copies =
                 read_as_service(link, table, Visibility::Latest, std::slice::from_ref(&query)).await?;
-            watched.scope = Some((query, copies));
+            watched.scope = Some(WatchedScope { query, before: copies });
         }
     }
     Ok(())
@@ -80,9 +81,9 @@ pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<()
 
 /// Reads the watched rows again after the statement, apart from those that have their after images already.
 pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
-    for watched in &mut watch.0 {
+    for watched in &mut watch.tables {
         let table = table_of(&watched.entry)?;
-        if let Some((query, _)) = &watched.scope {
+        if let Some(WatchedScope { query, .. }) = &watched.scope {
             let query = std::slice::from_ref(query);
             watched.after = read_as_service(link, table, Visibility::Latest, query).await?;
             continue;
@@ -115,66 +116,60 @@ pub(crate) async fn add_late_rows(
     let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
     rows.retain(|row| known.insert(row.key.bytes.clone()));
 
-    // Find the before images of the rows that were not watched. `unwatched` selects them by what the branch knows: `Some(true)`
-    // for a row that it has left in place, and `None` for one that it has not written.
-    let existed = branch.existence(&entry.name);
-    let unwatched = |state: Option<&'static bool>| {
-        let existed = &existed;
-        let watched = &*watched;
-        rows.iter().filter(move |row| !watched.has(row) && existed.get(&*row.key.bytes) == state)
-    };
+    // Find the before images of the rows that were not watched. `existence` has each row that the branch has written, and whether it
+    // has left that row in place.
+    let existence = branch.existence(&entry.name);
+    let unwatched = || rows.iter().filter(|row| !watched.has(row));
+    let left_by_branch = unwatched().filter(|row| existence.get(&*row.key.bytes) == Some(&true));
+    let unknown_to_branch = unwatched().filter(|row| !existence.contains_key(&*row.key.bytes));
 
     // A row that the branch has written earlier is taken to be unchanged, so its current image also serves as its before image.
     // If the statement has changed such a row, the server's count of written rows shows it.
-    let own: Vec<Captured> = unwatched(Some(&true)).cloned().collect();
-    let queries = mysql_images::image_without_lock(table, &mysql_images::keys_of(table, unwatched(None)));
+    let own: Vec<Captured> = left_by_branch.cloned().collect();
+    let queries = mysql_images::image_without_lock(table, &mysql_images::keys_of(table, unknown_to_branch));
     let committed =
         read_as_service(link, table, Visibility::Committed, &queries.ok_or_else(altered)?).await?;
 
     // A committed row that was not watched has been written by another session just before the statement. Its children and its
-    // JSON were not examined. So the capture fails if the statement may have cascaded from it, or has overwritten JSON that is
-    // `inexact`, which means that its text may not restore it. `same` has the current images, so a row that is not among them has
-    // `changed`.
-    let same: HashSet<_> = rows.iter().map(|row| &row.row).collect();
-    let inexact = |row: &Captured| {
-        table
-            .columns
-            .iter()
-            .zip(&row.row.0)
-            .any(|(c, value)| value.as_ref().is_some_and(|v| c.kind.needs_confirmation(v)))
-    };
+    // JSON were not examined. So the capture fails if the statement may have cascaded from it, or has overwritten such JSON.
+    let current_images: HashSet<_> = rows.iter().map(|row| &row.row).collect();
     let effect = &watched.effect;
-    let changed = |row: &Captured| !same.contains(&row.row);
     let cascades = effect.cascades(&entry).next().is_some();
-    if committed
-        .iter()
-        .any(|row| cascades && (effect.deletes || changed(row)) || changed(row) && inexact(row))
-    {
+    let cannot_be_undone = |row: &Captured| {
+        let is_changed = !current_images.contains(&row.row);
+        let may_have_cascaded = cascades && (effect.deletes || is_changed);
+        may_have_cascaded || (is_changed && has_inexact_json(table, row))
+    };
+    if committed.iter().any(cannot_be_undone) {
         return Err(aborted(&format!(
             "another session wrote the same row of {} at the same time",
             entry.name
         )));
     }
 
-    // Add the before images. The empty effect adds nothing to what may happen to the rows, and the last argument then does not
-    // matter.
-    watched.add(&[own, committed].concat(), &RowEffect::default(), false);
+    // Add the before images. The empty effect adds nothing to what may happen to the rows.
+    watched.add(&[own, committed].concat(), &RowEffect::default(), NewValues::Any);
     watched.after.extend(rows);
     Ok(())
 }
 
-/// Adds the differences to the branch, children first. With `relied_on`, the unchanged rows of the first table get shared locks,
-/// because the statement would have had another effect without them. An example is the row that makes INSERT IGNORE skip.
+/// Whether a row has a JSON value that its text may not restore exactly.
+fn has_inexact_json(table: &Table, row: &Captured) -> bool {
+    let mut values = table.columns.iter().zip(&row.row.0);
+    values.any(|(column, value)| value.as_ref().is_some_and(|value| column.kind.needs_confirmation(value)))
+}
+
+/// Adds the differences to the branch, children first. `kept_rows` applies to the first table, which is the statement's own.
 pub(crate) fn record_differences(
     resource: &Resource,
     branch: &mut Branch,
     differences: Vec<Difference>,
-    relied_on: bool,
+    kept_rows: KeptRows,
 ) -> Result<(), WriteError> {
     // Fail if the branch would have too many rows. The 0 is the number of added bytes, which are not counted here.
     refuse_too_large(resource, branch, differences.iter().map(Difference::len).sum(), 0)?;
     for (at, difference) in differences.into_iter().enumerate().rev() {
-        difference.add_to(branch, relied_on && at == 0);
+        difference.add_to(branch, if at == 0 { kept_rows } else { KeptRows::Irrelevant });
     }
     Ok(())
 }

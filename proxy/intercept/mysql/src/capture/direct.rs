@@ -31,7 +31,7 @@ use crate::{
     transaction::Branch,
 };
 use atone_sql::mysql::analyze::Verb;
-use atone_sql::table::ColumnKind;
+use atone_sql::table::{ColumnKind, Table};
 use atone_undo_log::images::mysql as mysql_images;
 use std::time::Instant;
 
@@ -47,18 +47,18 @@ pub(crate) async fn capture_directly(
 ) -> Result<Ran, WriteError> {
     let plan = job.plan;
     let write = &job.plan.write;
-    let table = branch.table(&plan.entry);
-    let description = table_of(&plan.entry)?;
+    let table_index = branch.table(&plan.entry);
+    let table = table_of(&plan.entry)?;
     if plan.image.is_some() {
         // This write may change rows that were inserted earlier, of which the branch has only the keys. So those are read first.
-        images::read_inserts(&mut link.server, branch, Some(table)).await?;
+        images::read_inserts(&mut link.server, branch, Some(table_index)).await?;
     }
 
     // Two shorter paths: a locking read has taken the row's image already, or the write names its row by key.
-    if let Shortcut::Captured(ran) = capture_locked_row(link, branch, table, job).await? {
+    if let Shortcut::Captured(ran) = capture_locked_row(link, branch, table_index, job).await? {
         return Ok(ran);
     }
-    if captures_by_key(link, branch, description, job)
+    if captures_by_key(link, branch, table, job)
         && let Shortcut::Captured(ran) = capture_by_key(link, branch, job).await?
     {
         return Ok(ran);
@@ -74,41 +74,44 @@ pub(crate) async fn capture_directly(
     let mut keys = Vec::new();
     let mut image_error = None;
     match results.pop_if(|_| plan.image.is_some()) {
-        None => keys = resolved_keys(plan, description, results)?,
+        None => keys = resolved_keys(plan, table, results)?,
         Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
-        Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
+        Some(result) => (captured, computed) = before_images(plan, table, rows_of(result)?)?,
     }
 
     // The image query has taken the table's metadata lock, so no DDL can change the table from this moment on.
-    branch.specific.last_statement.locked =
-        (plan.image.is_some() && image_error.is_none()).then(Instant::now);
+    let has_before_images = plan.image.is_some() && image_error.is_none();
+    branch.specific.last_statement.locked = has_before_images.then(Instant::now);
 
     // Refuse what could not be undone, while nothing has changed yet: the loss of a JSON value that its text does not restore
     // exactly, and a branch that would grow too large.
-    let written = |column: usize| {
+    let is_overwritten = |column: usize| {
         let mut assigned = write.assigned.iter().chain(plan.entry.columns_set_by_triggers());
-        write.verb == Verb::Delete || assigned.any(|name| description.column(name) == Some(column))
+        write.verb == Verb::Delete || assigned.any(|name| table.column(name) == Some(column))
     };
-    refuse_inexact(&mut link.server, description, &captured, written).await?;
+    refuse_inexact(&mut link.server, table, &captured, is_overwritten).await?;
     let bytes = captured.iter().map(|row| row.row.size()).sum();
     refuse_too_large(&link.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
 
     // Compute the new keys of an UPDATE that changes keys. For an INSERT with computed keys, `occupied` notes whether rows have
     // them already. If such an INSERT still succeeds, the keys were computed wrongly, and `read_inserted` fails.
-    let moving = plan_move(&mut link.server, description, plan, &captured, &computed).await?;
-    let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
+    let moving = plan_move(&mut link.server, table, plan, &captured, &computed).await?;
+    let occupied = keys_are_taken(&mut link.server, table, plan, &keys).await?;
 
     // Run the write. If it is not `stable`, its condition may choose other rows this time, so its text is restricted to the
     // captured ones.
-    let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
-    let rewritten = unstable
-        .then(|| mysql_images::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
-
-    // The last argument says whether the server will generate AUTO_INCREMENT keys.
-    let mut ran = send_write(link, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
+    let rewritten = if !write.stable && has_before_images {
+        mysql_images::on_captured_rows(table, job.sql(), write, &plan.params, &captured)
+    } else {
+        None
+    };
+    let generates_keys = auto_increment::generated(&keys) > 0;
+    let mut ran = send_write(link, job, rewritten, generates_keys).await?;
 
     // Without before images, the write is acceptable only if it has changed nothing.
-    if let (Some(why), 1..) = (image_error, ran.ok.affected) {
+    if let Some(why) = image_error
+        && ran.ok.affected > 0
+    {
         return Err(WriteError::Aborted(error::no_before_image(&plan.entry.name, &why)));
     }
 
@@ -129,51 +132,51 @@ pub(crate) async fn capture_directly(
 
     // Add its rows to the branch. The last argument of `captured` says that they were deleted. The branch also notes whether the
     // write assigns a column on either side of a foreign key.
-    let first = branch.changes.len();
-    branch.may_change_references |=
-        write.verb == Verb::Update && description.assigns_references(&write.assigned);
+    let first_change = branch.changes.len();
+    branch.may_change_references |= write.verb == Verb::Update && table.assigns_references(&write.assigned);
     match (write.verb, moving) {
         (Verb::Insert, _) => {
-            let keys = with_generated_keys(&mut link.server, description, keys, &ran).await?;
+            let keys = with_generated_keys(&mut link.server, table, keys, &ran).await?;
 
             // The rows will be read by the literals of their keys. If the server may have stored other values, those literals may
-            // equal other rows' keys, so the commit must confirm that the rows are new. `has_proven_values` says that the form of
-            // the values rules a conversion out. Even then, a string may have been cut if the server has warned.
-            let is_numeric = || {
-                description
-                    .key
-                    .parts
-                    .iter()
-                    .all(|part| description.columns[part.column].kind == ColumnKind::Number)
-            };
-            if !plan.has_proven_values || ran.ok.warnings > 0 && !is_numeric() {
+            // equal other rows' keys, so the commit must confirm that the rows are new. Even if the form of the values rules a
+            // conversion out, a string may have been cut if the server has warned.
+            let may_have_cut_string = ran.ok.warnings > 0 && !has_numeric_key(table);
+            if !plan.has_proven_values || may_have_cut_string {
                 branch.specific.has_unproven_keys = true;
             }
 
             // `step` is the `auto_increment_increment` from which the generated keys were derived.
             branch.specific.steps.extend(ran.step);
 
-            // Rows whose keys are expressions are read at once, into `there`. The others are read at the commit.
-            let there = match plan.key_expressions.is_empty() {
-                true => None,
-                false => Some(read_inserted(&mut link.server, description, &keys, occupied).await?),
+            // Rows whose keys are expressions are read at once. The others are read at the commit.
+            let rows = if plan.key_expressions.is_empty() {
+                None
+            } else {
+                Some(read_inserted(&mut link.server, table, &keys, occupied).await?)
             };
-            branch.inserted(table, keys, there);
+            branch.inserted(table_index, keys, rows);
         }
         (Verb::Update, Some(moving)) => {
-            branch
-                .moved(table, read_moved(&mut link.server, description, moving, captured, &computed).await?);
+            let moved = read_moved(&mut link.server, table, moving, captured, &computed).await?;
+            branch.moved(table_index, moved);
         }
-        (Verb::Update, None) => branch.captured(table, captured, false),
-        (Verb::Delete, _) => branch.captured(table, captured, true),
+        (Verb::Update, None) => branch.captured(table_index, captured, false),
+        (Verb::Delete, _) => branch.captured(table_index, captured, true),
     }
 
     // Note the number of changed rows for the commit. An UPDATE's info is `Rows matched: 3  Changed: 2  Warnings: 0`, whose
     // second number is that count, whatever the client's flags are.
     match write.verb {
-        Verb::Update => branch.note_changed_rows(first, ran.ok.info_number(1).unwrap_or(ran.ok.affected)),
-        Verb::Delete => branch.note_changed_rows(first, ran.ok.affected),
+        Verb::Update => {
+            branch.note_changed_rows(first_change, ran.ok.info_number(1).unwrap_or(ran.ok.affected))
+        }
+        Verb::Delete => branch.note_changed_rows(first_change, ran.ok.affected),
         Verb::Insert => {}
     }
     Ok(ran)
+}
+
+fn has_numeric_key(table: &Table) -> bool {
+    table.key.parts.iter().all(|part| table.columns[part.column].kind == ColumnKind::Number)
 }

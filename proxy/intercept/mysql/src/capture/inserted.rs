@@ -22,7 +22,7 @@ use super::{
     probes::{Hit, ProbeConnection, Probes, find_by_values},
     steps::{first_queries, refuse_too_large, send_write},
     tally::{Tally, writes_despite_ignore},
-    watch::{Difference, Watch, Watched},
+    watch::{Difference, KeptRows, Watch, Watched},
     write_error::{WriteError, refused, rows_of, table_of},
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
 };
 use atone_proxy_database::Visibility;
 use atone_sql::mysql::analyze::Conflict;
-use atone_sql::table::Datum;
+use atone_sql::table::{Captured, Datum};
 use atone_undo_log::images::mysql::probe;
 use std::collections::{BTreeSet, HashSet};
 
@@ -75,8 +75,7 @@ pub(crate) async fn capture_inserted(
     // the rows that an upsert may overwrite: `write.conflict` says whether the INSERT keeps, updates or replaces an existing row.
     //
     // `watch` has the watched rows of each table. Its first table is the INSERT's own, and the others are those that a cascade
-    // reaches. A hit is a table row that has some of the evaluated unique values. Its `lookups` say which, each as the index of a
-    // unique key and that of a row of the INSERT.
+    // reaches. A hit is a table row that has some of the evaluated unique values.
     let mut watch = Watch::default();
     let mut hits = Vec::new();
     watch.table(&plan.entry);
@@ -119,18 +118,17 @@ pub(crate) async fn capture_inserted(
         rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
     }
 
-    // Run it. The last argument says that the server may generate keys. The write's warnings are saved, because the next queries
-    // overwrite them.
-    let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
+    // Run it. The write's warnings are saved, because the next queries overwrite them.
+    let may_generate_keys = table.auto_increment.is_some();
+    let mut ran = send_write(link, job, rewritten, may_generate_keys).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
 
-    // Find the rows that it has written. Without a key nothing conflicts, so there are only new rows, and the `false` says that
-    // the statement has relied on no existing one.
+    // Find the rows that it has written. Without a key nothing conflicts, so there are only new rows.
     if let Some(baseline) = baseline {
         let recorded = baseline.new_rows(link, branch, &probes, &ran.ok).await.and_then(|new| {
             let entry = plan.entry.clone();
             let added = Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new };
-            record_differences(&link.resource, branch, vec![added], false)
+            record_differences(&link.resource, branch, vec![added], KeptRows::Irrelevant)
         });
         return Ok((ran, recorded));
     }
@@ -191,81 +189,84 @@ async fn compare_inserted(
     // would deadlock with another such statement.
     let found =
         find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
-    watch.0[0].found_again(found.iter().map(|hit| &hit.row));
+    watch.tables[0].found_again(found.iter().map(|hit| &hit.row));
     read_after(link, &mut watch).await?;
 
     // Add the found rows that were not watched, in the order of the statement's rows. `add_late_rows` decides whether each is
     // new.
-    let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.0[0].has(&hit.row)).collect();
-    in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
-    add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
-        .await?;
+    let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.tables[0].has(&hit.row)).collect();
+    in_order.sort_by_key(|hit| hit.lookups.first().map(|value| value.row));
+    add_late_rows(
+        link,
+        branch,
+        &mut watch.tables[0],
+        in_order.into_iter().map(|hit| hit.row.clone()).collect(),
+    )
+    .await?;
     hits.extend(found);
 
     // Find the rows to which the upsert has given a new primary key.
     let moved: BTreeSet<_> =
-        watch.0[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
+        watch.tables[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
     if !moved.is_empty() {
         let moved = images::read_keys(&mut link.server, probes.table, &Vec::from_iter(moved)).await;
-        add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
+        add_late_rows(link, branch, &mut watch.tables[0], moved?).await?;
     }
 
-    // The rows that no lookup has found must have AUTO_INCREMENT keys. The next steps work out how many there are, and find them
-    // by those numbers.
-    //
-    // `writes` is known only with IGNORE, which may skip any row. It is the exact number of inserts and updates: 2 for the reply
+    // `known_writes` is set only with IGNORE, which may skip any row. It is the exact number of inserts and updates: 2 for the reply
     // `Records: 3 Duplicates: 1`.
-    let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
+    let known_writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
     // Without a unique key nothing conflicts.
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
 
     // `tally` sorts the statement's own rows: `rows` counts all, `missing` those that were found in no table row, and `repeated`
-    // those that were found in the same one as another. `new` counts the new table rows found so far.
-    let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
-    let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
+    // those that were found in the same one as another.
+    let tally = Tally::of(probes, write.conflict, &hits, &watch.tables[0]);
 
-    // `missing` is the number of new rows that are still to be found. If nothing is overwritten, each affected row is a new one:
-    // with 3 affected rows and 1 found, 2 are missing. An upsert's count also includes updates, so its tally is used. With
-    // IGNORE, a row that was not found may have been skipped, so the second line caps the number at what `writes` leaves over.
-    let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
-    let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
-    find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
+    // The new rows that no lookup has found must have AUTO_INCREMENT keys. Work out how many there are, and find them by those
+    // numbers. If nothing is overwritten, each affected row is a new one: with 3 affected rows and 1 found, 2 are missing. An
+    // upsert's count also includes updates, so its tally is used.
+    let new_rows_found = watch.tables[0].count_new() as u64;
+    let mut missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new_rows_found) };
+    if let Some(known_writes) = known_writes {
+        // With IGNORE, a row that was not found may have been skipped.
+        missing = missing.min(known_writes.saturating_sub(new_rows_found));
+    }
+    find_numbered(link, branch, &mut watch.tables[0], ok.last_insert_id, missing as usize).await?;
     find_moved_children(link, branch, &mut watch).await?;
 
     // Compare the rows before and after.
-    let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
+    let watched_keys: HashSet<Datum> =
+        watch.tables[0].before.iter().map(|row| row.key.bytes.clone()).collect();
     // A replaced row is usually undone by an UPDATE. But if a trigger advances a column, such as a version number, that UPDATE
     // would advance the value of the replacing row, and the old value would be lost. The row is then recorded as deleted and
     // inserted.
     let must_reinsert =
         write.conflict == Conflict::Replace && !job.plan.entry.columns_advanced_by_triggers().is_empty();
-    let replacements = if must_reinsert { watch.0[0].after.clone() } else { Vec::new() };
+    let replacements = if must_reinsert { watch.tables[0].after.clone() } else { Vec::new() };
 
     // A `Difference` sorts one table's rows into `gone`, `changed`, `kept` (unchanged) and `new`. `at == 0` says that the
     // statement inserts into this table, which holds only for the first.
-    let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
+    let differences = watch.tables.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
     let mut differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
 
     // An INSERT that overwrites nothing must have exactly as many new rows as the server has counted, and no other difference.
-    //
-    // The last argument of `record_differences` gives the `kept` rows shared global locks, because the statement would have had
-    // another effect without them. Here that holds only with IGNORE, for the rows that made it skip. For an upsert it always
-    // does.
     let own = &differences[0];
     if !overwrites {
-        let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
-        return if complete {
-            record_differences(&link.resource, branch, differences, write.ignore)
-        } else {
-            Err(not_found())
-        };
+        let is_complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
+        if !is_complete {
+            return Err(not_found());
+        }
+        // With IGNORE, the unchanged rows have made it skip.
+        let kept_rows = if write.ignore { KeptRows::ReliedOn } else { KeptRows::Irrelevant };
+        return record_differences(&link.resource, branch, differences, kept_rows);
     }
 
-    // For an upsert, the rows that differ must explain the server's count. `seen` is the number of new and changed rows. With
-    // IGNORE, an equal number of `writes` settles that.
-    let seen = (own.new.len() + own.changed.len()) as u64;
-    if writes == Some(seen) {
-        return record_differences(&link.resource, branch, differences, true);
+    // For an upsert, the rows that differ must explain the server's count. With IGNORE, an equal number of `known_writes`
+    // settles that.
+    let differing = (own.new.len() + own.changed.len()) as u64;
+    if known_writes == Some(differing) {
+        return record_differences(&link.resource, branch, differences, KeptRows::ReliedOn);
     }
 
     // With RETURNING, the reply has no such count.
@@ -273,30 +274,31 @@ async fn compare_inserted(
 
     // An INSERT … SELECT must have got as many rows from its query as were evaluated. The first number of the reply's info is
     // that number, if there are several rows.
-    let count = if write.returning { Some(ok.affected) } else { ok.matched() };
-    let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
+    let rows_from_query = if write.returning { Some(ok.affected) } else { ok.matched() };
+    if write.rows.query.is_some() && rows_from_query.is_some_and(|count| count != tally.rows) {
+        return Err(not_found());
+    }
 
     // The server counts 1 for an insert and 2 for an update. `unexplained` is the number of its writes to existing rows beyond
     // the rows that differ. For example, a statement that updates one row twice has one such write. `found_rows` says that the
     // client has set CLIENT_FOUND_ROWS. `None` means that neither repeated nor unchanged rows can account for the count.
     let found_rows = link.server.counts_matched();
-    let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
-    let unexplained = unexplained.ok_or_else(not_found)?;
+    let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).ok_or_else(not_found)?;
 
-    // `all_seen` means that the count alone proves the capture complete. With CLIENT_FOUND_ROWS or REPLACE, an unchanged row
+    // `count_proves_capture` means that the count alone proves the capture complete. With CLIENT_FOUND_ROWS or REPLACE, an unchanged row
     // counts too. The count then cannot tell a row that was written unchanged from one that was written elsewhere, so each of the
     // statement's rows must show as a difference.
     let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
-    let all_seen = unexplained == 0 && (seen == tally.rows || !counts_unchanged);
+    let count_proves_capture = unexplained == 0 && (differing == tally.rows || !counts_unchanged);
 
     // Without that proof, the statement must have used exactly the evaluated values, so that the lookups have found all its rows.
     // That is in doubt if the server has converted a key value. It is also in doubt if ON DUPLICATE KEY UPDATE assigns unique
     // columns: a later row may have moved a new row away from its values, and a third may have taken them.
     let may_have_moved_new_row = unexplained > 0 && tally.repeated > 0 && probes.given.reassigns_keys;
-    if may_have_moved_new_row || !all_seen && may_have_converted_key(link, probes, ran) {
+    if may_have_moved_new_row || (!count_proves_capture && may_have_converted_key(link, probes, ran)) {
         return Err(not_found());
     }
-    if !all_seen && !gave_predicted_rows(link, job, probes).await? {
+    if !count_proves_capture && !gave_predicted_rows(link, job, probes).await? {
         let hint = if job.plan.has_proven_values {
             "its query gives other keys each time (select them first)"
         } else {
@@ -311,18 +313,15 @@ async fn compare_inserted(
             find_by_values(link, probes, &probes.all(), ProbeConnection::Service(Visibility::Committed))
                 .await?;
         let written = branch.existence(name);
-        if committed
-            .iter()
-            .map(|hit| &hit.row.key.bytes)
-            .any(|key| !watched.contains(key) && !written.contains_key(&**key))
-        {
+        let is_known = |key: &Datum| watched_keys.contains(key) || written.contains_key(&**key);
+        if !committed.iter().all(|hit| is_known(&hit.row.key.bytes)) {
             return Err(not_found());
         }
     }
     if must_reinsert {
         differences[0].split_changed(replacements);
     }
-    record_differences(&link.resource, branch, differences, true)
+    record_differences(&link.resource, branch, differences, KeptRows::ReliedOn)
 }
 
 /// Whether the server may have warned that it has stored another value in a key column than it was given.
@@ -366,23 +365,26 @@ async fn find_numbered(
     let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
     let index = probe::index_on(&entry.as_mysql().created, &[&table.columns[column].name]);
     let mut next = u128::from(first);
-    let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
     while missing > 0 {
         // Lock and read the next `missing` rows, in the order of their numbers. The query skips rows that other sessions have
         // locked.
         let query = probe::numbered_from(table, column, index, next, missing);
         let rows = images::read_own(&mut link.server, table, &[query]).await?;
-        let last = rows
-            .last()
-            .and_then(|row| std::str::from_utf8(row.row.0[column].as_deref()?).ok()?.parse::<u128>().ok());
-        let Some(last) = last else { break };
+        let Some(last) = rows.last().and_then(|row| number_in(row, column)) else { break };
 
         // A row that existed before the statement is unrelated, so it is dropped again, and does not count as found.
-        let known = new(watched);
-        let before = watched.before.len();
+        let new_before = watched.count_new();
+        let watched_before = watched.before.len();
         add_late_rows(link, branch, watched, rows).await?;
-        watched.forget_since(before);
-        (missing, next) = (missing - (new(watched) - known), last + 1);
+        watched.forget_since(watched_before);
+        missing -= watched.count_new() - new_before;
+        next = last + 1;
     }
     Ok(())
+}
+
+/// The value of a row's AUTO_INCREMENT column.
+fn number_in(row: &Captured, column: usize) -> Option<u128> {
+    let digits = row.row.0[column].as_deref()?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }

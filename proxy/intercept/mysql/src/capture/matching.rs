@@ -20,7 +20,7 @@ use super::{
     images,
     job::{Compared, Job},
     steps::{before_images, first_queries_with_image, refuse_converted, rows_matched, send_write},
-    watch::{Difference, Watch},
+    watch::{Difference, KeptRows, Watch},
     write_error::{WriteError, altered, refused, rows_of, table_of},
 };
 use crate::{
@@ -72,7 +72,7 @@ pub(crate) async fn capture_matching(
     read_before(link, &mut watch).await?;
 
     // Decide whether the statement must be restricted to the matched rows.
-    let rewritten = restricted(job, targets, &matched.rows, &mut watch);
+    let rewritten = restricted_statement(job, targets, &matched.rows, &mut watch);
     matched.restricted = rewritten.is_some();
 
     // A statement must not be restricted to rows that may come from an old snapshot.
@@ -81,9 +81,9 @@ pub(crate) async fn capture_matching(
         return Err(refused(&job.plan.entry.name, why));
     }
 
-    // Run it, and compare. The `false` says that it generates no keys. Its warnings are saved first, since the proxy's queries
-    // would overwrite them.
-    let mut ran = send_write(link, job, rewritten, false).await?;
+    // Run it, and compare. Its warnings are saved first, since the proxy's queries would overwrite them.
+    let generates_keys = false;
+    let mut ran = send_write(link, job, rewritten, generates_keys).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     let compared = compare_matching(link, branch, job, targets, watch, matched, &ran.ok).await;
     Ok((ran, compared))
@@ -93,10 +93,11 @@ pub(crate) async fn capture_matching(
 async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
     let plan = job.plan;
     let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
-    let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
-
-    // The image query goes between the statements that save and restore the user variables, if there are any.
-    queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
+    let image_query = plan.image.clone().ok_or_else(altered)?;
+    let queries = match plan.keep_variables.clone() {
+        Some([save_variables, restore_variables]) => vec![save_variables, image_query, restore_variables],
+        None => vec![image_query],
+    };
     let mut found = Vec::new();
     for result in first_queries_with_image(link, &entries, job, queries).await? {
         if !matches!(result, QueryResult::Ok(..)) {
@@ -173,13 +174,14 @@ async fn compare_matching(
     // a cascade has moved children. The first table of `watch` is the first target. `add_late_rows` adds the rows at the new keys
     // to it as after images.
     read_after(link, &mut watch).await?;
-    let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
-    add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
+    let moved =
+        images::read_keys(&mut link.server, table_of(&watch.tables[0].entry)?, &matched.new_keys).await;
+    add_late_rows(link, branch, &mut watch.tables[0], moved?).await?;
     find_moved_children(link, branch, &mut watch).await?;
 
-    // The `false` says that the statement inserts no rows.
+    let inserts = false;
     let differences: Option<Vec<Difference>> =
-        watch.0.into_iter().map(|table| table.difference(false)).collect();
+        watch.tables.into_iter().map(|table| table.difference(inserts)).collect();
     let differences = differences.ok_or_else(not_found)?;
 
     // Count the matched rows that differ, which is what the server should have counted. `own` has their tables and keys. The
@@ -196,7 +198,7 @@ async fn compare_matching(
     let differing: u64 = differences.iter().map(count).sum();
     let complete = match write.verb {
         // The server does not count a row that a cascade has deleted first.
-        Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
+        Verb::Delete => ok.affected == differing || (matched.restricted && ok.affected < differing),
         Verb::Update | Verb::Insert => {
             // The server's info has the number of matched rows, and then that of `changed` rows. The latter may exceed
             // `differing`, because rows may have taken each other's values. For example, `SET id = id + 1 ORDER BY id DESC` on
@@ -211,47 +213,64 @@ async fn compare_matching(
             let all_matched = (is_same_query || matched.restricted)
                 && rows_matched(&link.server, write.verb, ok) == captured as u64;
             let changed = ok.info_number(1).unwrap_or(ok.affected);
-            changed == differing || changed > differing && all_matched
+            changed == differing || (changed > differing && all_matched)
         }
     };
     if !complete {
-        // The cause may be a value that the server has converted. No retry would cure that, so it gets an error of its own. The
-        // `false` says that the write is not known to have missed a captured row.
+        // The cause may be a value that the server has converted. No retry would cure that, so it gets an error of its own.
         if !job.plan.has_proven_values {
-            refuse_converted(link, job, false).await?;
+            let has_missed_captured_row = false;
+            refuse_converted(link, job, has_missed_captured_row).await?;
         }
         return Err(not_found());
     }
 
-    // The `false` says that the unchanged rows need no shared locks.
-    record_differences(&link.resource, branch, differences, false)
+    record_differences(&link.resource, branch, differences, KeptRows::Irrelevant)
 }
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others. `None` if it runs
 /// unchanged.
 ///
-/// A table without a key cannot be restricted. `overlaps` says that a cascade reaches one of the matched rows.
-fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &mut Watch) -> Option<String> {
+/// A table without a key cannot be restricted.
+fn restricted_statement(
+    job: Job<'_>,
+    targets: &[Target],
+    rows: &[Vec<Captured>],
+    watch: &mut Watch,
+) -> Option<String> {
     let write = &job.plan.write;
     let params = &job.plan.params;
     let mut tables = Vec::new();
-    let mut overlaps = false;
+    let mut cascade_reaches_matched_row = false;
     for (target, rows) in targets.iter().zip(rows) {
         let at = watch.table(&target.entry);
-        overlaps |= rows.iter().any(|row| watch.0[at].cascaded.contains(&row.key.bytes));
-        tables.push((target, target.entry.table.as_ref().ok().filter(|table| !table.is_keyless())?, rows));
+        cascade_reaches_matched_row |=
+            rows.iter().any(|row| watch.tables[at].cascaded.contains(&row.key.bytes));
+        let table = target.entry.table.as_ref().ok()?;
+        if table.is_keyless() {
+            return None;
+        }
+        tables.push((target, table, rows));
     }
 
     // A write to one table is restricted if a cascade overlaps, or if its condition may choose other rows the second time. The
     // second reason does not apply to rows from an old snapshot, which may not be the ones that the write should change.
     if write.join.is_none() {
-        return (overlaps || !write.stable && job.plan.prediction != Prediction::Stale)
-            .then(|| mysql_images::on_captured_rows(tables[0].1, job.sql(), write, params, &rows[0]))?;
+        let may_choose_other_rows = !write.stable && job.plan.prediction != Prediction::Stale;
+        if !cascade_reaches_matched_row && !may_choose_other_rows {
+            return None;
+        }
+        let (_, table, rows) = tables[0];
+        return mysql_images::on_captured_rows(table, job.sql(), write, params, rows);
     }
-    let joined = tables
-        .into_iter()
-        .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
+
     // SKIP LOCKED may skip other rows the second time.
-    (overlaps || job.shared.has_skip_locked())
-        .then(|| mysql_images::join_on_rows(job.sql(), write, params, &joined.collect::<Option<Vec<_>>>()?))?
+    if !cascade_reaches_matched_row && !job.shared.has_skip_locked() {
+        return None;
+    }
+    let mut joined = Vec::new();
+    for (target, table, rows) in tables {
+        joined.push((target.source.as_ref()?, table, rows.as_slice()));
+    }
+    mysql_images::join_on_rows(job.sql(), write, params, &joined)
 }

@@ -30,8 +30,14 @@ const VALUES_PER_QUERY: usize = 500;
 /// Strings are matched by spelling only in larger statements, because those that match no row cost a further round trip.
 const FEW_STRINGS: usize = 32;
 
-/// One unique value of one row of the INSERT: an index into `GivenValues::keys`, and one into `Probes::rows`.
-pub(crate) type UniqueValue = (usize, usize);
+/// One unique value of one row of the INSERT. Values sort by key, and then by row.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct UniqueValue {
+    /// An index into `GivenValues::keys`.
+    pub key: usize,
+    /// An index into `Probes::rows`.
+    pub row: usize,
+}
 
 /// An existing row, and the INSERT's unique values that it has (`lookups`). Each query covers one key, so a row that conflicts in
 /// two keys gives two hits.
@@ -65,35 +71,40 @@ pub(crate) struct Probes<'a> {
 impl Probes<'_> {
     /// Every value that can conflict, ordered by key.
     pub(crate) fn all(&self) -> Vec<UniqueValue> {
-        let all = (0..self.given.keys.len()).flat_map(|key| (0..self.rows.len()).map(move |row| (key, row)));
+        let all = (0..self.given.keys.len())
+            .flat_map(|key| (0..self.rows.len()).map(move |row| UniqueValue { key, row }));
         all.filter(|lookup| self.value(*lookup).is_some()).collect()
     }
 
     /// The indexes of the INSERT's rows that give a unique value which a later row gives too. In a REPLACE, the later row
     /// replaces them.
     pub(crate) fn repeated_later(&self) -> HashSet<usize> {
-        let mut later = HashSet::new();
-        self.all()
-            .into_iter()
-            .rev()
+        let mut later_values = HashSet::new();
+        let mut repeated = HashSet::new();
+        for id in self.all().into_iter().rev() {
             // Equal inputs of a computed index may give NULL, which conflicts with nothing.
-            .filter(|(key, _)| !self.given.is_computed(&self.given.keys[*key]))
-            .filter(|lookup| !later.insert((lookup.0, self.value(*lookup))))
-            .map(|(_, row)| row)
-            .collect()
+            if self.given.is_computed(&self.given.keys[id.key]) {
+                continue;
+            }
+            let is_new = later_values.insert((id.key, self.value(id)));
+            if !is_new {
+                repeated.insert(id.row);
+            }
+        }
+        repeated
     }
 
     /// The literals of a unique value, as the server would store them. `None` if the row gives no value that can conflict in this
     /// key.
-    fn value(&self, (key, row): UniqueValue) -> Option<Vec<String>> {
+    fn value(&self, UniqueValue { key, row }: UniqueValue) -> Option<Vec<String>> {
         let key = &self.given.keys[key];
         // Outside strict mode, and with IGNORE, the server cuts a value before it looks for a duplicate.
-        let stored = |(literal, part): (String, &KeyPart)| match self
-            .limits
-            .get(&self.table.columns[part.column].name.to_lowercase())
-        {
-            Some(limits) => limits.cut(literal),
-            None => literal,
+        let stored = |(literal, part): (String, &KeyPart)| {
+            let column = self.table.columns[part.column].name.to_lowercase();
+            match self.limits.get(&column) {
+                Some(limits) => limits.cut(literal),
+                None => literal,
+            }
         };
         Some(self.given.of_key(key, &self.rows[row])?.into_iter().zip(&key.parts).map(stored).collect())
     }
@@ -114,7 +125,7 @@ pub(crate) async fn find_by_values(
     reader: ProbeConnection,
 ) -> Result<Vec<Hit>, WriteError> {
     let lookup = |id: &UniqueValue| {
-        let key = &probes.given.keys[id.0];
+        let key = &probes.given.keys[id.key];
         let literals = probes.value(*id)?;
         let is_computed = probes.given.is_computed(key);
         let spelling =
@@ -126,14 +137,16 @@ pub(crate) async fn find_by_values(
     // A small statement should take only one round trip, so either all of its values are matched by spelling, or none.
     let is_large = lookups.len() > FEW_STRINGS;
     let all_decide = lookups.iter().all(|lookup| lookup.spelling == Spelling::Decides);
-    let by_spelling = |lookup: &&Lookup| all_decide || is_large && lookup.spelling != Spelling::SaysNothing;
+    let by_spelling = |lookup: &&Lookup| all_decide || (is_large && lookup.spelling != Spelling::SaysNothing);
     let spelled = Vec::from_iter(lookups.iter().filter(by_spelling));
     let mut hits = match_by_spelling(link, probes, &spelled, reader).await?;
 
     // The server compares the others, and the strings that a row may have in another spelling.
     let matched: HashSet<UniqueValue> = hits.iter().flat_map(|hit| &hit.lookups).copied().collect();
     let needs_server = |lookup: &&Lookup| {
-        !by_spelling(lookup) || lookup.spelling != Spelling::Decides && !matched.contains(&lookup.id)
+        let is_settled =
+            by_spelling(lookup) && (lookup.spelling == Spelling::Decides || matched.contains(&lookup.id));
+        !is_settled
     };
     let remaining = Vec::from_iter(lookups.iter().filter(needs_server));
     hits.extend(match_on_server(link, probes, &remaining, reader).await?);
@@ -148,7 +161,7 @@ async fn match_by_spelling(
     reader: ProbeConnection,
 ) -> Result<Vec<Hit>, WriteError> {
     let batches = batches(lookups, VALUES_PER_QUERY);
-    let key_of = |batch: &[&Lookup]| &probes.given.keys[batch[0].id.0];
+    let key_of = |batch: &[&Lookup]| &probes.given.keys[batch[0].id.key];
     let queries =
         batches.iter().map(|batch| probe::rows_with_values(probes.table, key_of(batch), &literals(batch)));
     let results = read(link, reader, queries.collect()).await?;
@@ -185,7 +198,7 @@ async fn match_on_server(
 ) -> Result<Vec<Hit>, WriteError> {
     let batches = batches(lookups, VALUES_PER_PROBE);
     let query = |batch: &&[&Lookup]| {
-        probe::probe(probes.table, probes.generated, &probes.given.keys[batch[0].id.0], &literals(batch))
+        probe::probe(probes.table, probes.generated, &probes.given.keys[batch[0].id.key], &literals(batch))
     };
     let results = read(link, reader, batches.iter().map(query).collect()).await?;
 
@@ -204,7 +217,7 @@ async fn match_on_server(
 
 /// Splits the lookups into groups of at most `size`, each for one key.
 fn batches<'l>(lookups: &'l [&'l Lookup], size: usize) -> Vec<&'l [&'l Lookup]> {
-    let by_key = lookups.chunk_by(|one, next| one.id.0 == next.id.0);
+    let by_key = lookups.chunk_by(|one, next| one.id.key == next.id.key);
     by_key.flat_map(|lookups| lookups.chunks(size)).collect()
 }
 

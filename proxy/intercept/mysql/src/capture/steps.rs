@@ -40,13 +40,17 @@ pub(crate) async fn first_queries(
     let unchecked = entries.iter().filter(|entry| !link.settings.is_real_table(&entry.name));
     let unchecked: Vec<&Table> = unchecked.filter_map(|entry| entry.table.as_ref().ok()).collect();
     let show = |table: &&Table| show_create(&table.schema, &table.name);
-    let shows: Vec<String> = unchecked.iter().map(show).chain(begin.then(|| "BEGIN".into())).collect();
-    let mut results = link.server.query(&Vec::from_iter(shows.iter().chain(queries))).await?.into_iter();
+    let mut own_queries: Vec<String> = unchecked.iter().map(show).collect();
+    if begin {
+        own_queries.push("BEGIN".into());
+    }
+    let mut results =
+        link.server.query(&Vec::from_iter(own_queries.iter().chain(queries))).await?.into_iter();
     for (table, shown) in unchecked.iter().zip(results.by_ref()) {
         refuse_temporary(&table.full_name(), shown)?;
         link.settings.table_confirmed(table.full_name());
     }
-    if let Some(Some(QueryResult::Error(error))) = begin.then(|| results.next()) {
+    if begin && let Some(QueryResult::Error(error)) = results.next() {
         return Err(WriteError::Server(error));
     }
     Ok(results.collect())
@@ -68,7 +72,8 @@ pub(crate) async fn first_queries_with_image(
 
     // `SELECT 1` takes the place of the image query, so that the connection saves FOUND_ROWS() first. Its result is replaced
     // below.
-    queries.splice(queries.len().saturating_sub(1).., ["SELECT 1".to_owned()]);
+    queries.pop();
+    queries.push("SELECT 1".to_owned());
     let mut results = first_queries(link, entries, job.autocommit, &queries).await?;
     let rows = Box::pin(query_with_parameters(link, command, &image.text, &image.parameters)).await?;
     let why = "its condition has long data beside a parameter that the server may convert";
@@ -77,25 +82,26 @@ pub(crate) async fn first_queries_with_image(
     Ok(results)
 }
 
-/// Runs the write itself, or the `rewritten` text in its place. `generated` says that the server may generate keys. If the plan
+/// Runs the write itself, or the `rewritten` text in its place. `may_generate_keys` says that the server may generate keys. If the plan
 /// needs the step, a query for it is sent just before an unchanged write.
 pub(crate) async fn send_write(
     link: &mut Link,
     job: Job<'_>,
     rewritten: Option<String>,
-    generated: bool,
+    may_generate_keys: bool,
 ) -> Result<Ran, WriteError> {
     let rewritten = rewritten.map(|sql| job.statement.sql.with_options(sql));
     let ran = match (rewritten, job.plan.write.returning) {
         (None, false) if job.plan.needs_step() => {
-            // `false` adds no query for the session's settings, and `&[]` none behind the write.
-            let before = send_between(link, &[STEP_QUERY], false, &job.statement.command, &[]).await?;
+            let reads_settings = false;
+            let before =
+                send_between(link, &[STEP_QUERY], reads_settings, &job.statement.command, &[]).await?;
             Ran { step: before[0].number(), ..reply(link.server.single_result().await?)? }
         }
         (None, false) => reply(link.server.run(&job.statement.command).await?)?,
         (Some(sql), false) => reply(link.server.query_one(&sql).await?)?,
-        (None, true) => run_returning(link, &job.statement.command, generated, job).await?,
-        (Some(sql), true) => run_returning_instead(link, job, &sql, generated).await?,
+        (None, true) => run_returning(link, &job.statement.command, may_generate_keys, job).await?,
+        (Some(sql), true) => run_returning_instead(link, job, &sql, may_generate_keys).await?,
     };
 
     // Update the session state that the proxy keeps for the client. On MySQL, an UPDATE sets FOUND_ROWS(). `tracked` follows the
@@ -206,9 +212,9 @@ pub(crate) fn before_images(
     table: &Table,
     rows: Vec<TextRow>,
 ) -> Result<(Vec<Captured>, Vec<Computed>), WriteError> {
-    let more = plan.key_change.as_ref().map_or(0, |change| change.expressions.len());
+    let computed_columns = plan.key_change.as_ref().map_or(0, |change| change.expressions.len());
     let split = |mut row: TextRow| {
-        let computed = row.split_off(row.len().saturating_sub(more));
+        let computed = row.split_off(row.len().saturating_sub(computed_columns));
         Ok((mysql_images::decode(table, row).ok_or_else(altered)?, computed))
     };
     rows.into_iter().map(split).collect()

@@ -44,7 +44,9 @@ impl Tally {
         // For each of the upsert's rows, `found` has the table rows in which it was found.
         let mut found = vec![Vec::new(); count];
         for hit in hits {
-            hit.lookups.iter().for_each(|(_, row)| found[*row].push(&hit.row));
+            for value in &hit.lookups {
+                found[value.row].push(&hit.row);
+            }
         }
         let mut tally = Self { rows: count as u64, ..Self::default() };
         let mut seen = HashSet::new();

@@ -33,11 +33,11 @@ pub(crate) struct Watched {
     pub effect: RowEffect,
     /// The columns to which the statement may give any value, in lower case. A scope cannot restrict them. A column that can only
     /// become NULL, as by `ON DELETE SET NULL`, is not among them.
-    open: BTreeSet<String>,
+    unrestricted_columns: BTreeSet<String>,
     /// The keys of the rows that a cascade reaches.
     pub cascaded: HashSet<Datum>,
-    /// Without a key: the query for a part of the table that holds these rows before and after, and its result before.
-    pub scope: Option<(String, Vec<Captured>)>,
+    /// Set only for a table without a key.
+    pub scope: Option<WatchedScope>,
     /// The rows after the statement. Those with keys that are not watched are new.
     pub after: Vec<Captured>,
 }
@@ -55,31 +55,59 @@ pub(crate) struct Difference {
     pub new: Vec<Captured>,
 }
 
-/// The watched tables, parents before their children.
+/// All rows that a statement may change.
 #[derive(Default)]
-pub(crate) struct Watch(pub Vec<Watched>);
+pub(crate) struct Watch {
+    /// Parents come before their children. The first table is the statement's own, or the first target of a join.
+    pub tables: Vec<Watched>,
+}
+
+/// The part of a table without a key that holds the watched rows, before and after the statement.
+pub(crate) struct WatchedScope {
+    pub query: String,
+    /// The query's result before the statement.
+    pub before: Vec<Captured>,
+}
+
+/// The values that the changing columns of some rows may get.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NewValues {
+    Any,
+    /// As by `ON DELETE SET NULL`.
+    OnlyNull,
+}
+
+/// Whether the watched rows that a statement has left unchanged need global locks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeptRows {
+    /// They get shared locks, because the statement would have had another effect without them. An example is the row that makes
+    /// INSERT IGNORE skip.
+    ReliedOn,
+    Irrelevant,
+}
 
 impl Watch {
     /// The index of a table, which is added if it is new. It must be a table whose rows can be captured.
     pub(crate) fn table(&mut self, entry: &Arc<Entry>) -> usize {
-        self.0.iter().position(|watched| watched.entry.name == entry.name).unwrap_or_else(|| {
-            self.0.push(Watched {
-                entry: entry.clone(),
-                before: Vec::new(),
-                keys: HashSet::new(),
-                effect: RowEffect::default(),
-                open: BTreeSet::new(),
-                cascaded: HashSet::new(),
-                scope: None,
-                after: Vec::new(),
-            });
-            self.0.len() - 1
-        })
+        if let Some(index) = self.tables.iter().position(|watched| watched.entry.name == entry.name) {
+            return index;
+        }
+        self.tables.push(Watched {
+            entry: entry.clone(),
+            before: Vec::new(),
+            keys: HashSet::new(),
+            effect: RowEffect::default(),
+            unrestricted_columns: BTreeSet::new(),
+            cascaded: HashSet::new(),
+            scope: None,
+            after: Vec::new(),
+        });
+        self.tables.len() - 1
     }
 
     /// The number of watched rows, and their size.
     pub(crate) fn size(&self) -> (usize, usize) {
-        let rows = || self.0.iter().flat_map(|watched| &watched.before);
+        let rows = || self.tables.iter().flat_map(|watched| &watched.before);
         (rows().count(), rows().map(|row| row.row.size()).sum())
     }
 }
@@ -88,6 +116,11 @@ impl Watched {
     /// Whether a row with this key is watched.
     pub(crate) fn has(&self, row: &Captured) -> bool {
         self.keys.contains(&row.key.bytes)
+    }
+
+    /// The number of rows after the statement that are not watched, and so are new.
+    pub(crate) fn count_new(&self) -> usize {
+        self.after.iter().filter(|row| !self.has(row)).count()
     }
 
     /// The watched rows that were not found at their keys after the statement.
@@ -103,13 +136,14 @@ impl Watched {
         self.after = watched.cloned().collect();
     }
 
-    /// Watches these rows too, and notes what may happen to them. `only_null` says that the changing columns can only become
-    /// NULL.
-    pub(crate) fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
+    /// Watches these rows too, and notes what may happen to them.
+    pub(crate) fn add(&mut self, rows: &[Captured], effect: &RowEffect, new_values: NewValues) {
         self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
         self.effect.deletes |= effect.deletes;
         self.effect.columns.extend(effect.columns.iter().cloned());
-        self.open.extend(effect.columns.iter().filter(|_| !only_null).cloned());
+        if new_values == NewValues::Any {
+            self.unrestricted_columns.extend(effect.columns.iter().cloned());
+        }
     }
 
     /// Keeps only the first `count` watched rows. The later ones have turned out to be unrelated to the statement.
@@ -122,12 +156,13 @@ impl Watched {
     /// Without a key: a scope that holds the watched rows whatever happens to them. None if a value is damaged.
     pub(crate) fn scope_of_rows(&self, table: &Table) -> Option<Scope> {
         let updates = !self.effect.columns.is_empty();
-        // Any temporal column may have ON UPDATE CURRENT_TIMESTAMP.
-        let open = |at: usize| {
-            updates && table.columns[at].kind.is_temporal()
-                || self.open.contains(&table.columns[at].name.to_lowercase())
+        let may_get_any_value = |at: usize| {
+            let column = &table.columns[at];
+            // Any temporal column may have ON UPDATE CURRENT_TIMESTAMP.
+            let may_be_set_by_server = updates && column.kind.is_temporal();
+            may_be_set_by_server || self.unrestricted_columns.contains(&column.name.to_lowercase())
         };
-        let mut scope = Scope::around(table, self.before.iter().map(|row| &row.row), open)?;
+        let mut scope = Scope::around(table, self.before.iter().map(|row| &row.row), may_get_any_value)?;
 
         // A changing column that is not open keeps its value or becomes NULL.
         (0..table.columns.len())
@@ -143,21 +178,23 @@ impl Watched {
         let mut found =
             Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new: Vec::new() };
         let updates = !effect.columns.is_empty();
-        if let Some((_, copies)) = scope {
-            // `copies` is the scope before the statement. `surplus(a, b)` gives the copies that `a` has more of than `b`.
-            (found.gone, found.new) =
-                (Captured::surplus(&copies, &after), Captured::surplus(&after, &copies));
-            let all = found.gone.len();
+        if let Some(scope) = scope {
+            // `surplus(a, b)` gives the copies that `a` has more of than `b`.
+            found.gone = Captured::surplus(&scope.before, &after);
+            found.new = Captured::surplus(&after, &scope.before);
+            let gone_from_scope = found.gone.len();
             found.gone.retain(|row| keys.contains(&row.key.bytes));
 
             // The scope also shows other sessions' changes. A gone row that was not watched is another session's. If that session
             // has updated it, its new version cannot be told from those of our own UPDATE.
-            if updates && found.gone.len() != all {
+            if updates && found.gone.len() != gone_from_scope {
                 return None;
             }
 
             // A statement that only deletes adds no rows, so any new ones are another session's.
-            found.new.retain(|_| updates || inserts);
+            if !updates && !inserts {
+                found.new.clear();
+            }
         } else {
             let now: HashMap<&[u8], &Captured> = after.iter().map(|row| (&*row.key.bytes, row)).collect();
             for row in before {
@@ -174,7 +211,9 @@ impl Watched {
         // without a DELETE each gone row needs a new one, and without an INSERT each new row needs a gone one.
         let gone = found.gone.len();
         let new = found.new.len();
-        ((effect.deletes || gone <= new) && (inserts || new <= gone)).then_some(found)
+        let gone_rows_are_explained = effect.deletes || gone <= new;
+        let new_rows_are_explained = inserts || new <= gone;
+        (gone_rows_are_explained && new_rows_are_explained).then_some(found)
     }
 }
 
@@ -192,9 +231,8 @@ impl Difference {
         self.gone.append(&mut self.changed);
     }
 
-    /// Adds the changes to a branch. With `relied_on`, the unchanged rows get shared locks: the statement would have
-    /// had another effect without them.
-    pub(crate) fn add_to(self, branch: &mut Branch, relied_on: bool) {
+    /// Adds the changes to a branch.
+    pub(crate) fn add_to(self, branch: &mut Branch, kept_rows: KeptRows) {
         let Self { entry, mut gone, changed, kept, new } = self;
         let table = branch.table(&entry);
         branch.may_change_references |= !changed.is_empty();
@@ -207,7 +245,9 @@ impl Difference {
             branch.bytes += new.iter().map(|row| row.row.size()).sum::<usize>();
             branch.changes.push(Change::Resolved(table, new));
         }
-        let locked = |row: Captured| Change::Locked { table, key: row.key, shared: true };
-        branch.changes.extend(kept.into_iter().filter(|_| relied_on).map(locked));
+        if kept_rows == KeptRows::ReliedOn {
+            let locked = |row: Captured| Change::Locked { table, key: row.key, shared: true };
+            branch.changes.extend(kept.into_iter().map(locked));
+        }
     }
 }

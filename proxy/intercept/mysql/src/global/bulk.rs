@@ -32,16 +32,18 @@ pub(crate) async fn run_bulk(
     // branch without any attempt to capture them. Such an execution is relayed whole.
     tx.open_branch(link);
     if link.state.aborted().is_none() && is_never_captured(link.resource.backend.mode(), plan) {
-        // Record the parameter types, which later executions may omit. `false` says that the command has no query attributes.
-        link.statements.note_types(&command.payload, false);
+        // Record the parameter types, which later executions may omit.
+        let has_attributes = false;
+        link.statements.note_types(&command.payload, has_attributes);
         return run_uncaptured(link, tx, statement).await;
     }
 
     // Split the execution into its rows, and refuse the forms that cannot be captured.
     let rows = link.statements.bulk_rows(&command.payload);
-    // The client's own command is never sent (`false`), so the server does not get the parameter types in it. The next execution
-    // must carry them.
-    link.statements.executed(&command.payload, false);
+    // The client's own command is never sent, so the server does not get the parameter types in it. The next execution must
+    // carry them.
+    let was_sent = false;
+    link.statements.executed(&command.payload, was_sent);
     if let Some(why) = link.state.aborted().cloned() {
         return link.fail(&why).await;
     }
@@ -140,9 +142,13 @@ async fn run_atomically(
     // Merge the replies. The insert id is that of the first row that was inserted with a generated key. An upsert has inserted
     // its row if it reports one affected row.
     let (mut ran, write) = last.ok_or_else(|| aborted("the bulk execution has no rows"))?;
-    let mut ids = rows.iter().zip(&replies).filter(|(job, ok)| job.plan.generates_keys() && ok.affected > 0);
-    let generated = ids.find(|(job, ok)| job.plan.write.conflict != Conflict::Update || ok.affected == 1);
-    let generated = generated.map(|(_, ok)| ok.last_insert_id);
+    let has_generated_key = |job: &Job<'_>, ok: &OkPacket| {
+        let has_inserted =
+            if job.plan.write.conflict == Conflict::Update { ok.affected == 1 } else { ok.affected > 0 };
+        job.plan.generates_keys() && has_inserted
+    };
+    let first_generating = rows.iter().zip(&replies).find(|(job, ok)| has_generated_key(job, ok));
+    let generated = first_generating.map(|(_, ok)| ok.last_insert_id);
     let payload = summed(write, &replies, generated.unwrap_or(ran.ok.last_insert_id));
     ran.ok = OkPacket::read(&payload).ok_or_else(|| aborted("the replies cannot be added up"))?;
     ran.payload = payload.into();

@@ -15,7 +15,8 @@ use atone_proxy_branch::ClientError;
 use atone_proxy_io::wire::mysql::packet::HEADER;
 use atone_sql::{
     Unsupported,
-    mysql::analyze::{TableName, may_be_syntax_error},
+    mysql::analyze::{TableName, Write, may_be_syntax_error},
+    table::Table,
 };
 
 /// Replaces the syntax error of an image query by the one for the client's own text. The proxy copies the client's expressions
@@ -44,10 +45,10 @@ pub(crate) async fn stop_write(
     stopped: WriteError,
     autocommit: bool,
 ) -> Result<Attempt, End> {
-    // Choose the client's error. `failed` is its code if the error is the server's own, either for one of the proxy's queries
+    // Choose the client's error. `server_error_code` is its code if the error is the server's own, either for one of the proxy's queries
     // (`Server`) or for the write itself (`Failed`). `deadlock_handled` gives an error if the proxy has interrupted the statement
     // as a deadlock victim. That replaces the server's, and aborts the transaction.
-    let (payload, failed) = match (stopped, link.server.interrupts.deadlock_handled()) {
+    let (payload, server_error_code) = match (stopped, link.server.interrupts.deadlock_handled()) {
         (WriteError::End(end), _) => return Err(end),
         (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),
         (WriteError::Aborted(failure), _)
@@ -65,18 +66,19 @@ pub(crate) async fn stop_write(
     // Roll back an autocommit write or an aborted transaction, but keep the server's error for SHOW WARNINGS. In any other
     // transaction, find out whether the error has made the server roll back by itself.
     if autocommit || link.state.aborted().is_some() {
-        if failed.is_some() {
+        if server_error_code.is_some() {
             // Fetch the warnings and errors now, because the ROLLBACK would clear them. `NO_ROWS` is `ROW_COUNT()` after an
-            // error, and `true` says that there is something to fetch.
-            let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, true).await?;
+            // error.
+            let has_conditions = true;
+            let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, has_conditions).await?;
             link.autocommit_left(diagnostics);
         }
         tx.roll_back(link).await?;
-    } else if let Some(code) = failed {
+    } else if let Some(code) = server_error_code {
         tx.check_after_error(link, code).await?;
     }
     link.send_reply(&payload).await?;
-    Ok(failed.map_or(Attempt::Answered, Attempt::failed_with))
+    Ok(server_error_code.map_or(Attempt::Answered, Attempt::failed_with))
 }
 
 /// Answers a write to a table that the catalog does not have. If SHOW CREATE TABLE fails for it too, the client gets that error.
@@ -95,7 +97,9 @@ pub(crate) async fn no_table(
     let plan = statement.plan();
 
     // Only a write to that one temporary table, without a locking read, can be relayed.
-    if !is_temporary(&shown) || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
+    let can_be_relayed =
+        is_temporary(&shown) && !plan.may_lock() && plan.write().is_ok_and(|write| write.join.is_none());
+    if !can_be_relayed {
         return link.fail(&error::no_table(&table.to_string())).await;
     }
     relay_temporary_write(link, tx, statement).await
@@ -136,20 +140,7 @@ pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) ->
         // A cached entry could lack a new column. If the catalog fails, the caller refuses the write.
         let Ok(entry) = link.mysql.read_table(schema, &source.name.name).await else { return Ok(false) };
         let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
-        let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
-        // An unqualified column belongs to whichever table has it. `insert_order` also lists the generated columns. A table
-        // without a definition may have any column.
-        let may_have = |column: &String| {
-            table.is_none_or(|table| {
-                table.column(column).is_some()
-                    || table.insert_order.iter().any(|name| name.eq_ignore_ascii_case(column))
-            })
-        };
-        let mut assigned = write.assigned.iter().zip(&write.qualifiers);
-        let is_target = join.deleted.iter().any(is_named)
-            || assigned
-                .any(|(column, qualifier)| qualifier.as_ref().map_or_else(|| may_have(column), is_named));
-        if !is_target {
+        if !may_be_target(write, &join.deleted, &source.alias, table) {
             continue;
         }
         if entry.is_some()
@@ -160,6 +151,25 @@ pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) ->
         has_target = true;
     }
     Ok(has_target)
+}
+
+/// Whether a multi-table write may change the table with this `alias`. `deleted` has the aliases that it deletes from. `table` is
+/// the table's definition, if there is one.
+fn may_be_target(write: &Write, deleted: &[String], alias: &str, table: Option<&Table>) -> bool {
+    let is_its_alias = |name: &String| name.eq_ignore_ascii_case(alias);
+    // `insert_order` also lists the generated columns. A table without a definition may have any column.
+    let may_have_column = |column: &String| {
+        let Some(table) = table else { return true };
+        table.column(column).is_some()
+            || table.insert_order.iter().any(|name| name.eq_ignore_ascii_case(column))
+    };
+    let may_be_assigned =
+        write.assigned.iter().zip(&write.qualifiers).any(|(column, qualifier)| match qualifier {
+            Some(qualifier) => is_its_alias(qualifier),
+            // An unqualified column belongs to whichever table has it.
+            None => may_have_column(column),
+        });
+    may_be_assigned || deleted.iter().any(is_its_alias)
 }
 
 /// Relays a write to temporary tables, unless it calls a function that may write.
@@ -191,9 +201,10 @@ pub(crate) async fn refuse_unknown(
 
     // The server may reject two kinds of text: several statements from a client that has not enabled multi-statements, and a
     // single one that looks malformed. `syntax_error` has the server prepare such a text without running it.
+    let may_be_rejected =
+        || if is_multi_statement { !link.server.multi_statements() } else { may_be_syntax_error(text, mode) };
     if command.is_query()
-        && (is_multi_statement && !link.server.multi_statements()
-            || !is_multi_statement && may_be_syntax_error(text, mode))
+        && may_be_rejected()
         && let Some(error) = syntax_error(&mut link.server, text).await?
         && code_of(&error) == Some(SYNTAX)
     {

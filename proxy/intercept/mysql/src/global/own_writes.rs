@@ -58,8 +58,9 @@ pub(crate) async fn describe_write(
 /// Whether a statement may read rows without waiting for their locks. That holds for a read of a table, a read that calls a
 /// stored function, and a CALL. A write waits, or is refused by `prepared_rows`.
 fn may_read(plan: &Plan) -> bool {
-    plan.role() == Role::Read && (plan.may_read_table() || plan.may_call() && !plan.calls_only_built_ins())
-        || plan.starts_with(&["CALL"])
+    let may_call_stored_function = || plan.may_call() && !plan.calls_only_built_ins();
+    let reads_rows = plan.role() == Role::Read && (plan.may_read_table() || may_call_stored_function());
+    reads_rows || plan.starts_with(&["CALL"])
 }
 
 /// Fails a read that may concern rows which a prepared branch of its own global transaction has written.
@@ -107,7 +108,10 @@ async fn concerns_other_rows(
     let values = params.map(|params| Values::of(&sql, params, 0..0, settings));
 
     // Nothing can be proved unless the read's values, all its tables and its conditions are known.
-    let (Some(Ok(values)), Some(_)) = (&values, plan.tables_read()) else { return Ok(false) };
+    let Some(Ok(values)) = &values else { return Ok(false) };
+    if plan.tables_read().is_none() {
+        return Ok(false);
+    }
     let Some(conditions) = plan.conditions() else { return Ok(false) };
 
     // Each `place` is one use of a table in the read, with the values that its condition gives to columns. Its path ends with the

@@ -72,9 +72,9 @@ pub(crate) async fn run_uncaptured(
         }
     }
 
-    // Make the local transaction an XA transaction. The `false` is for `has_local_writes`, which are writes outside the global
-    // transaction.
-    match start_xa(link, tx, false).await {
+    // Make the local transaction an XA transaction.
+    let has_local_writes = false;
+    match start_xa(link, tx, has_local_writes).await {
         Ok(()) if link.server.xa().is_some() => {}
         Ok(()) => return link.fail(&ClientError::misuse(NOT_XA)).await,
         Err(stop) => return link.stop(stop).await,
@@ -106,20 +106,21 @@ pub(crate) async fn run_uncaptured(
     describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
 
     // Earlier captured inserts of this branch may have no images yet. The statement may change those rows, so they are read
-    // first, in all tables (`None`). If some are not found, phase one checks their table. The `false` is the argument
-    // `autocommit`.
+    // first, in all tables (`None`). If some are not found, phase one checks their table. An error is reported as in an open
+    // transaction, also in autocommit.
     if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
         tx.branch = Some(branch);
         return tx.report_server_error(link, error, false).await;
     }
 
-    // Run it. In autocommit, the last packet of the reply waits for phase one. The `true` says that the proxy has begun the
-    // transaction, so the client's status flags must not show it.
+    // Run it. In autocommit, the last packet of the reply waits for phase one.
     if !autocommit {
         tx.branch = Some(branch);
         return tx.relay(link, command).await.map(drop);
     }
-    let (relayed, end) = link.relay_but_end(command, true).await?;
+    // The proxy has begun the transaction, so the client's status flags must not show it.
+    let hides_transaction = true;
+    let (relayed, end) = link.relay_but_end(command, hides_transaction).await?;
 
     // Drop a saved FOUND_ROWS() that this statement has replaced.
     link.note_counts(command, relayed.failed());
@@ -127,7 +128,8 @@ pub(crate) async fn run_uncaptured(
     // Save the statement's row count and warnings, which phase one would clear. Only an OK packet has them, and its first byte is
     // 0. After any other reply, warnings are assumed.
     let ok = OkPacket::read(&end.payload).filter(|_| end.payload.first() == Some(&0));
-    let (rows, warned) = ok.map_or((NO_ROWS, true), |ok| (ok.affected.cast_signed(), ok.warnings > 0));
+    let rows = ok.as_ref().map_or(NO_ROWS, |ok| ok.affected.cast_signed());
+    let warned = ok.is_none_or(|ok| ok.warnings > 0);
     let diagnostics = Diagnostics::keep(&mut link.server, rows, warned).await?;
 
     // Run phase one, and send the last packet. `None` says that the packets before it have been sent, and not buffered.

@@ -35,8 +35,8 @@ pub(crate) async fn write_in_global(
 ) -> Result<Attempt, End> {
     let plan = match input.plan(link, Scope::Global).await {
         Ok(plan) => plan,
-        Err(no) => {
-            return Box::pin(refuse_unplanned(link, tx, statement, no)).await.map(|()| Attempt::Answered);
+        Err(reason) => {
+            return Box::pin(refuse_unplanned(link, tx, statement, reason)).await.map(|()| Attempt::Answered);
         }
     };
     let autocommit = link.state.autocommits();
@@ -69,9 +69,10 @@ pub(crate) async fn write_in_global(
     let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
     let ran = if is_checked_at_once {
-        match boxed(|| run_and_check(link, tx, &mut branch, job, input, rerun)).await.transpose() {
-            Some(ran) => ran,
-            None => return Ok(Attempt::Repeat),
+        match boxed(|| run_and_check(link, tx, &mut branch, job, input, rerun)).await {
+            Ok(Some(ran)) => Ok(ran),
+            Ok(None) => return Ok(Attempt::Repeat),
+            Err(error) => Err(error),
         }
     } else {
         capture_and_run(link, &mut branch, job).await
@@ -172,11 +173,12 @@ async fn check_before_phase_one(
         ran.diagnostics = Some(save_diagnostics(&mut link.server, ran).await?);
     }
 
-    // The after images are kept in the branch, so that they are read only once. With `true`, the branch also gets the server's
+    // The after images are kept in the branch, so that they are read only once. The branch also gets the server's
     // count of opened tables, which is a cheap test that no DDL has run.
+    let counts_opened_tables = true;
     let after = match branch.specific.last_statement.after.take() {
         Some(after) => after,
-        None => read_after_images(&mut link.server, branch, true).await?,
+        None => read_after_images(&mut link.server, branch, counts_opened_tables).await?,
     };
     let checked = check_restorable(&mut link.server, &link.mysql, branch, &after).await;
     branch.specific.last_statement.after = Some(after);
@@ -190,29 +192,30 @@ async fn check_before_phase_one(
 /// of the branch would enlist them too. But it would have to wait for the unchecked local writes that are running, and those may
 /// be waiting for this write's row locks.
 async fn enlist(link: &Link, plan: &RunPlan) {
-    let joined = plan.targets();
-    for entry in joined.iter().map(|target| &target.entry).chain([&plan.entry]) {
+    let targets = plan.targets();
+    for entry in targets.iter().map(|target| &target.entry).chain([&plan.entry]) {
         link.resource.enlist(&entry.name).await;
     }
 
     // Enlist the child tables that its foreign keys cascade to.
-    for (key, _) in joined.iter().flat_map(|target| target.effect.cascades(&target.entry)) {
-        link.resource.enlist(&key.child.1).await;
+    for (key, _) in targets.iter().flat_map(|target| target.effect.cascades(&target.entry)) {
+        let (_, child_name) = &key.child;
+        link.resource.enlist(child_name).await;
     }
 }
 
-/// Handles a write that has no plan for its capture, for the reason `no`. A join that changes only temporary tables is relayed. A
+/// Handles a write that has no plan for its capture, for the reason `reason`. A join that changes only temporary tables is relayed. A
 /// write that cannot be captured runs in an XA branch, if the database's mode allows that. Otherwise the client gets an error.
 pub(crate) async fn refuse_unplanned(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-    no: NoPlan,
+    reason: NoPlan,
 ) -> Result<(), End> {
     if is_temporary_join(link, statement).await? {
         return relay_temporary_write(link, tx, statement).await;
     }
-    match no {
+    match reason {
         NoPlan::NoTable(table) => no_table(link, tx, statement, &table).await,
         NoPlan::Unsupported(_) | NoPlan::Table(..) | NoPlan::TooManyRows(_)
             if link.resource.backend.mode().may_prepare() =>
@@ -220,6 +223,6 @@ pub(crate) async fn refuse_unplanned(
             Box::pin(run_uncaptured(link, tx, statement)).await
         }
         NoPlan::Unsupported(what) => refuse_unknown(link, statement, &what).await,
-        no => link.fail(&no_plan_error(no)).await,
+        reason => link.fail(&no_plan_error(reason)).await,
     }
 }

@@ -105,17 +105,17 @@ impl AccountCheck<'_> {
     /// Why the client may not use this account, or `None` if it may.
     async fn objection(&self, login: &Login) -> Option<Reason> {
         let masking = self.masking;
+        // The server would accept the proxy's operating system user or certificate as the proof of identity, without a password.
+        let accepts_socket_user = masking.socket_user && login.by_socket;
+        let accepts_certificate =
+            masking.certificate && login.requires_certificate && login.password_hash.is_empty();
         if masking.encryption && login.secure_transport {
             Some(Reason::SecureTransport)
         } else if masking.address && !host_matches(&login.host, masking.origin.address).await {
             Some(Reason::Host)
         } else if masking.encryption && login.requires_tls {
             Some(Reason::Tls)
-        } else if masking.socket_user && login.by_socket
-            || masking.certificate && login.requires_certificate && login.password_hash.is_empty()
-        {
-            // The server would accept the proxy's operating system user or certificate as the proof of identity, without a
-            // password.
+        } else if accepts_socket_user || accepts_certificate {
             Some(Reason::Identity)
         } else {
             None

@@ -123,7 +123,7 @@ impl AuthExchange<'_> {
         let mut logins = admitted_logins.unwrap_or_default();
         let is_hash_unknown =
             logins.is_empty() || logins.iter().any(|login| login.password_hash != logins[0].password_hash);
-        if checks_later || needs_certificate_proof && is_hash_unknown {
+        if checks_later || (needs_certificate_proof && is_hash_unknown) {
             match check.after(&current_user(self.database, self.capabilities).await?).await {
                 Ok(login) => logins = vec![login],
                 Err(error) if checks_later => {
@@ -137,11 +137,14 @@ impl AuthExchange<'_> {
 
         // Give the client the server's OK, with any proof as its info text.
         let parsed = OkPacket::read(&ok).ok_or_else(|| malformed("a short OK packet"))?;
-        let proof = logins
-            .first()
-            .filter(|_| needs_certificate_proof)
-            .and_then(|login| self.certificate_proof(login));
-        let ok = proof.map_or_else(|| ok.to_vec(), |proof| with_info(&ok, parsed.status_at, &proof));
+        let ok = if needs_certificate_proof
+            && let Some(login) = logins.first()
+            && let Some(proof) = self.certificate_proof(login)
+        {
+            with_info(&ok, parsed.status_at, &proof)
+        } else {
+            ok.to_vec()
+        };
         self.send_to_client(&ok).await?;
         Ok(AuthOutcome::Accepted(parsed.status))
     }

@@ -29,7 +29,7 @@ use atone_sql::stored_code::{OwnSearches, Searches};
 use std::collections::BTreeSet;
 
 /// Functions that would see the proxy's own queries if the statement itself called them in a second run.
-const DIAGNOSTICS: &str = "row_count found_rows";
+const DIAGNOSTICS: [&str; 2] = ["row_count", "found_rows"];
 
 /// What a statement may do. The default is the behavior of an unknown statement.
 #[derive(Default)]
@@ -103,7 +103,8 @@ impl Behavior {
         // MySQL ignores SKIP LOCKED in a function. So it does not count if the words may come only from a function that the
         // statement calls.
         let is_call = plan.starts_with(&["CALL"]);
-        if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || plan.has_skip_locked()) {
+        let may_come_from_function = !is_call && !objects.called.is_empty();
+        if !mysql.is_mariadb() && may_come_from_function && !plan.has_skip_locked() {
             behavior.skips = None;
         }
         Ok(behavior)
@@ -114,69 +115,49 @@ impl Behavior {
     pub(crate) fn of_plan(plan: &Plan, inner: &BTreeSet<String>) -> Option<Self> {
         let own = plan.vocabulary()?;
 
-        // `says` and `has` take a list of words with spaces in between, and are true if any one of them occurs.
-        let says = |words: &BTreeSet<String>, any: &str| any.split(' ').any(|word| words.contains(word));
-        let has = |any: &str| says(own, any) || says(inner, any);
+        let has = |words: &[&str]| contains_any(own, words) || contains_any(inner, words);
         let is_single = !plan.may_be_multi_statement();
         let is = |verb| is_single && plan.starts_with(&[verb]);
-        // An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock. So count the distinct
-        // names that may be tables, without those that stand before a dot (`qualifiers`).
-        let has_one_table = || {
-            plan.objects().is_some_and(|names| {
-                names
-                    .all
-                    .iter()
-                    .filter(|name| !names.qualifiers.contains(name))
-                    .collect::<BTreeSet<_>>()
-                    .len()
-                    == 1
-            })
-        };
 
-        // Find its trace. `leaves_rows` says that it may lock a row exclusively and leave it unchanged, without its reply showing
-        // that. A locking read does so (`only_locks`), and so may an UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY
-        // UPDATE.
-        let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
-        let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
+        // Find its trace. An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock.
+        let writes_its_only_table = || (is("UPDATE") || is("DELETE")) && names_one_table(plan);
+        let has_locking_read = plan.may_lock() && !writes_its_only_table();
+        // It may lock a row exclusively and leave it unchanged, without its reply showing that. A locking read does so, and so may an
+        // UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY UPDATE.
+        let may_leave_rows_unseen =
+            has_locking_read || inner.contains("update") || has(&["replace", "duplicate"]);
+        // An UPDATE may store the values that a row has. A DELETE may have that word from a FOR UPDATE of its own rows.
+        let may_store_same_values = has(&["update"]) && !is("DELETE");
         // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
-        let skips_duplicates = has("ignore local handler");
-        let trace = match () {
-            () if skips_duplicates || has("share") => Trace::AnyLocks,
-            // An UPDATE may store the values that a row has. A DELETE gets here with that word only from a FOR UPDATE of its own
-            // rows.
-            () if leaves_rows || has("update") && !is("DELETE") => Trace::ExclusiveLocks,
-            () => Trace::Changes,
+        let skips_duplicates = has(&["ignore", "local", "handler"]);
+        let has_shared_locks = has(&["share"]);
+        let trace = if skips_duplicates || has_shared_locks {
+            Trace::AnyLocks
+        } else if may_leave_rows_unseen || may_store_same_values {
+            Trace::ExclusiveLocks
+        } else {
+            Trace::Changes
         };
-        let skips = (has("skip") && has("locked"))
-            .then(|| if has("share") { Skips::Sharing } else { Skips::Exclusively });
 
-        // Find the session state that a second run must restore, and the effects that no rollback takes back.
-        let variables: Vec<String> = own.union(inner).filter(|word| word.starts_with('@')).cloned().collect();
-        // The variables are saved and restored by name, so the names must be plain. The proxy may have read a routine's text in
-        // another `sql_mode` than the session has, and a quoted name could then mean something else.
-        let are_plain = variables
-            .iter()
-            .all(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b)));
-
-        // `lasts` rules out a second run. `LASTING` lists the words with an effect that no rollback takes back. `next` with
-        // `value` is MariaDB's `NEXT VALUE FOR` a sequence.
-        let lasts = has(LASTING) || has("next") && has("value") || says(own, DIAGNOSTICS);
-        let state = variables.into_iter().chain(has("last_insert_id").then(|| "LAST_INSERT_ID()".into()));
+        let has_skip_locked = has(&["skip"]) && has(&["locked"]);
+        let skips =
+            has_skip_locked.then_some(if has_shared_locks { Skips::Sharing } else { Skips::Exclusively });
+        let is_write_with_limit = has(&["limit"]) && has(&["update", "delete"]);
         Some(Self {
             trace,
-            counts_changes: is("UPDATE") && trace == Trace::ExclusiveLocks && !leaves_rows,
+            counts_changes: is("UPDATE") && trace == Trace::ExclusiveLocks && !may_leave_rows_unseen,
             skips_duplicates,
             counts_duplicates: skips_duplicates
                 && (is("INSERT") || is("UPDATE"))
-                && !has("returning")
-                && !says(inner, "ignore handler"),
-            stores_rows: has("insert replace update"),
+                && !has(&["returning"])
+                && !contains_any(inner, &["ignore", "handler"]),
+            stores_rows: has(&["insert", "replace", "update"]),
             skips,
-            writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
-            is_claim: skips.is_some() || has("limit") && has("update delete"),
+            writes_what_it_locks: !may_leave_rows_unseen && trace < Trace::AnyLocks,
+            is_claim: has_skip_locked || is_write_with_limit,
             searches: Searches::Listed(BTreeSet::new()),
             literals: Literals::default(),
-            session_state: (is_single && are_plain && !lasts).then(|| state.collect()),
+            session_state: if is_single { state_to_restore(own, inner) } else { None },
         })
     }
 
@@ -198,13 +179,13 @@ impl Behavior {
             return Ok(());
         }
         let mut restart = None;
-        if let Some(state) = self.session_state.as_ref().filter(|_| !link.has_long_data(command))
-            && (self.is_claim || state.is_empty() && link.state.autocommits())
-            && let Some(plain) = Restart::of(link, has_written).await?
+        if let Some(state) = &self.session_state
+            && !link.has_long_data(command)
+            && (self.is_claim || (state.is_empty() && link.state.autocommits()))
+            && let Some(after_rollback) = Restart::of(link, has_written).await?
         {
-            // `plain` restores the session after a ROLLBACK. `keeping` saves the values in `state`, so that it restores those
-            // too.
-            restart = plain.keeping(link, state).await?;
+            // `keeping` saves the values in `state`, so that the restart restores those too.
+            restart = after_rollback.keeping(link, state).await?;
         }
         rerun.tailor(restart, self.skips);
         Ok(())
@@ -231,6 +212,42 @@ impl Behavior {
             None => self.skips_duplicates,
         }
     }
+}
+
+fn contains_any(vocabulary: &BTreeSet<String>, words: &[&str]) -> bool {
+    words.iter().any(|word| vocabulary.contains(*word))
+}
+
+/// Whether a statement has exactly one distinct name that may be a table. A name before a dot does not count.
+fn names_one_table(plan: &Plan) -> bool {
+    let Some(names) = plan.objects() else { return false };
+    let tables: BTreeSet<_> = names.all.iter().filter(|name| !names.qualifiers.contains(name)).collect();
+    tables.len() == 1
+}
+
+/// The user variables and calls whose values a second run must restore. `own` has the statement's words, and `inner` those of its
+/// stored code. `None` if the statement cannot run again.
+fn state_to_restore(own: &BTreeSet<String>, inner: &BTreeSet<String>) -> Option<Vec<String>> {
+    let has = |word: &str| own.contains(word) || inner.contains(word);
+
+    // No rollback takes back the effect of the words in `LASTING`, or of MariaDB's `NEXT VALUE FOR` a sequence.
+    let has_lasting_effect = LASTING.split(' ').any(has) || (has("next") && has("value"));
+    if has_lasting_effect || contains_any(own, &DIAGNOSTICS) {
+        return None;
+    }
+
+    // The variables are saved and restored by name, so the names must need no quotes. The proxy may have read a routine's text in
+    // another `sql_mode` than the session has, and a quoted name could then mean something else.
+    let mut state: Vec<String> = own.union(inner).filter(|word| word.starts_with('@')).cloned().collect();
+    let needs_no_quotes =
+        |name: &String| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b));
+    if !state.iter().all(needs_no_quotes) {
+        return None;
+    }
+    if has("last_insert_id") {
+        state.push("LAST_INSERT_ID()".into());
+    }
+    Some(state)
 }
 
 /// The trace of an UPDATE, from its info text. `Rows matched: 2  Changed: 1` shows that it has left one row locked but unchanged.

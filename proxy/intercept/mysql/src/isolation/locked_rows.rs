@@ -128,7 +128,7 @@ pub(crate) async fn lock_and_wait(
         // taken back.
         let is_known =
             link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
-        let may_restart = locking.skips || locking.waits && is_known;
+        let may_restart = locking.skips || (locking.waits && is_known);
         rerun.set_up(if may_restart { Restart::of(link, tx.has_written()).await? } else { None });
     }
 
@@ -199,24 +199,21 @@ pub(crate) async fn found_others(
 ) -> Result<OtherRows, End> {
     // `counted` says that the number of returned rows can be compared with that of the locked ones. It cannot for a read that
     // opens a cursor, whose rows are fetched later. A restricted read opens none, even if the client has asked for one.
-    let counted =
-        read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
-
-    // A restricted read cannot find other rows, unless the read around a derived table locks further tables.
-    let restricted = run == ReadRun::OnItsRows
-        && read
-            .plan
-            .locking
-            .nested
-            .as_ref()
-            .is_none_or(|nested| nested.tables == read.plan.locking.tables.len());
-    if run == ReadRun::Unverified || counted && relayed.rows != taken.count {
+    let locking = &read.plan.locking;
+    let counted = locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
+    if run == ReadRun::Unverified || (counted && relayed.rows != taken.count) {
         return Ok(OtherRows::Possible);
     }
 
-    // An equal count is a proof too, except in an outer join, where a new row can take the place of NULLs. The count `u64::MAX`
-    // means that there were too many rows, so the whole table was checked.
-    if restricted || counted && !read.plan.locking.outer || taken.count == u64::MAX {
+    // A restricted read cannot find other rows, unless the read around a derived table locks further tables.
+    let locks_further_tables =
+        locking.nested.as_ref().is_some_and(|nested| nested.tables != locking.tables.len());
+    let is_restricted = run == ReadRun::OnItsRows && !locks_further_tables;
+    // An equal count is a proof too, except in an outer join, where a new row can take the place of NULLs.
+    let is_proved_by_count = counted && !locking.outer;
+    // This count means that there were too many rows.
+    let was_whole_table_checked = taken.count == u64::MAX;
+    if is_restricted || is_proved_by_count || was_whole_table_checked {
         return Ok(OtherRows::None);
     }
 

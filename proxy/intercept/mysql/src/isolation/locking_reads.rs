@@ -98,7 +98,8 @@ pub(crate) async fn analyze_read<'a>(
     let scope = if xid.is_some() { Scope::Global } else { Scope::Local };
     // Outside a global transaction, a read that opens a cursor counts as unclear, so its tables are checked as a whole.
     let own = link.sql_under(&statement.sql, settings);
-    if !can_tell_locks(link, command, &own, settings) || scope == Scope::Local && command.opens_cursor() {
+    let is_local_cursor = scope == Scope::Local && command.opens_cursor();
+    if !can_tell_locks(link, command, &own, settings) || is_local_cursor {
         return Err(NoRead::Unclear);
     }
     // The statement's own row limit counts as the session's does, so that only the rows which it returns are locked.
@@ -112,12 +113,11 @@ pub(crate) async fn analyze_read<'a>(
     };
 
     // Each marker in the plan needs a value. `counts` says which values belong to the LIMIT.
-    let values =
-        link.params_of(command).map(|params| Values::of(&sql, params, plan.counts.clone(), settings));
-    let values = match values {
-        Some(Ok(values)) if values.literals().len() == plan.locking.params.len() => values,
-        Some(_) | None => return Err(NoRead::Unclear),
-    };
+    let params = link.params_of(command).ok_or(NoRead::Unclear)?;
+    let values = Values::of(&sql, params, plan.counts.clone(), settings).map_err(|_| NoRead::Unclear)?;
+    if values.literals().len() != plan.locking.params.len() {
+        return Err(NoRead::Unclear);
+    }
     let mut read = Read { xid, statement, plan, values, added_at: None, takes_image: false };
 
     // The reply to a read with added columns is held back and edited, so it must be one plain result of one row. The columns are
@@ -150,7 +150,7 @@ impl Read<'_> {
     /// Whether the read's condition, with the values of this run, gives the whole key of its only table.
     fn names_its_row(&self) -> bool {
         let Some(Reservation { tables, rows, .. }) = &self.plan.reservation else { return false };
-        let table = &tables[0].1;
+        let (_, table) = &tables[0];
         rows.is_complete(table, &rows.given(table, self.values.literals()))
     }
 
@@ -192,7 +192,8 @@ impl Read<'_> {
         let all_fit = !locking.single
             && locking.nested.is_none()
             && self.row_limit().is_some_and(|limit| taken.count < limit);
-        locking.skips || locking.drifts || locking.limit.is_some() && !all_fit
+        let limit_may_choose = locking.limit.is_some() && !all_fit;
+        locking.skips || locking.drifts || limit_may_choose
     }
 
     /// The LIMIT, if it is a single number.
@@ -206,9 +207,17 @@ impl Read<'_> {
 
     /// The text of the read, restricted to the locked rows. `None` if not all of them are known.
     pub(crate) fn on_rows(&self, taken: &LockedRows) -> Option<String> {
-        let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
-        let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
-        self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
+        if !taken.whole.is_empty() {
+            return None;
+        }
+        let image_at = |index: usize| {
+            let (_, image) = &taken.rows[index];
+            image
+        };
+        let images_of =
+            |indexes: &Vec<Option<usize>>| indexes.iter().map(|index| index.map(image_at)).collect();
+        let found: Vec<_> = taken.matches.iter().map(images_of).collect();
+        self.queries()?.on_rows(&found)
     }
 
     /// The query for the read's keys, excluding the rows in `passed`. Those are the rows that a read with SKIP LOCKED must skip,

@@ -19,7 +19,7 @@
 //! listed, the branch is *unclear*, and counts as touched.
 
 use atone_protocol::{EXISTENCE, undecided::UndecidedBranch};
-use atone_proxy_database::{Entry, MySql};
+use atone_proxy_database::{Entry, MySql, Parent, Reference};
 use atone_proxy_isolation::{
     locks::{Locks, lock_key},
     undecided::{Images, UndecidedRows},
@@ -76,6 +76,38 @@ pub(crate) struct Lookups {
     pub unclear: Locks,
 }
 
+/// The table at the other end of a foreign key, as seen from an undecided row.
+struct Neighbour<'k> {
+    /// Its `schema.table`.
+    table: String,
+    /// The key's columns in the undecided row's table.
+    own_columns: Vec<&'k str>,
+    /// The key's columns in this table.
+    its_columns: Vec<String>,
+}
+
+impl<'k> Neighbour<'k> {
+    fn parent(key: &'k Parent) -> Self {
+        let (schema, name) = &key.table;
+        let (own_columns, its_columns) = key
+            .columns
+            .iter()
+            .map(|(referencing, referenced)| (referencing.as_str(), referenced.clone()))
+            .unzip();
+        Self { table: format!("{schema}.{name}"), own_columns, its_columns }
+    }
+
+    fn child(key: &'k Reference) -> Self {
+        let (schema, name) = &key.child;
+        let (own_columns, its_columns) = key
+            .columns
+            .iter()
+            .map(|(referencing, referenced)| (referenced.as_str(), referencing.clone()))
+            .unzip();
+        Self { table: format!("{schema}.{name}"), own_columns, its_columns }
+    }
+}
+
 /// Whether the write may have reached a table.
 pub(crate) type IsWritten<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
@@ -89,13 +121,15 @@ impl Lookups {
     ) -> Self {
         let mut lookups = Self::default();
         for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
-            let added = match images {
+            let is_listed = match images {
                 // A branch without a record has not released its row locks yet, or has finished. Either way, it adds no rows.
-                Images::Absent | Images::NeverCommitted | Images::Undone(_) => Some(()),
-                Images::Known(record) => lookups.add_branch(mysql, branch, &record, is_written).await,
-                Images::Unreadable => None,
+                Images::Absent | Images::NeverCommitted | Images::Undone(_) => true,
+                Images::Known(record) => {
+                    lookups.add_branch(mysql, branch, &record, is_written).await.is_some()
+                }
+                Images::Unreadable => false,
             };
-            if added.is_none() {
+            if !is_listed {
                 lookups.add_unclear(branch);
             }
         }
@@ -120,7 +154,10 @@ impl Lookups {
         let mut with_image = BTreeSet::new();
 
         // With `has_more_keys`, the coordinator has left some of the branch's keys out, so the list would be incomplete.
-        for row in History::all(record).filter(|_| !branch.has_more_keys)? {
+        if branch.has_more_keys {
+            return None;
+        }
+        for row in History::all(record)? {
             // If the catalog fails, the caller treats the whole branch as touched.
             let entry = mysql.table(&row.shape.schema, &row.shape.name).await.ok()??;
             let table = entry.table.as_ref().ok()?;
@@ -137,18 +174,15 @@ impl Lookups {
             // Add the parents and children whose link to the row has changed. `suppressible_foreign_keys` has the foreign keys
             // from and to the table. It is `None` if one is on a generated column, and the branch is then unclear.
             let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
-            let up = foreign_keys.parents.iter().map(|key| (&key.table, &key.columns, false));
-            let down = foreign_keys.children.iter().map(|key| (&key.child, &key.columns, true));
-            for ((schema, name), columns, is_child) in up.chain(down) {
-                // `own` gets the foreign key's columns in this row's table, and `theirs` those in the other table.
-                let sides = columns.iter().map(|(child, parent)| match is_child {
-                    true => (parent.as_str(), child.clone()),
-                    false => (child.as_str(), parent.clone()),
-                });
-                let ((own, theirs), other): ((Vec<_>, _), _) = (sides.unzip(), format!("{schema}.{name}"));
-                let values = if is_written(&other) { row.changed_values(&own)? } else { Vec::new() };
+            let to_parents = foreign_keys.parents.iter().map(Neighbour::parent);
+            let to_children = foreign_keys.children.iter().map(Neighbour::child);
+            for Neighbour { table, own_columns, its_columns } in to_parents.chain(to_children) {
+                if !is_written(&table) {
+                    continue;
+                }
+                let values = row.changed_values(&own_columns)?;
                 if !values.is_empty() {
-                    self.lookup(mysql, &other).await?.values.entry(theirs).or_default().extend(values);
+                    self.lookup(mysql, &table).await?.values.entry(its_columns).or_default().extend(values);
                 }
             }
         }

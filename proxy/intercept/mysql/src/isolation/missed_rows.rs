@@ -156,9 +156,10 @@ pub(crate) async fn check_key_error_within(
 /// has global locks.
 fn duplicate_in(entry: &Arc<Entry>, message: &str, tx: &Transaction) -> Option<Duplicate> {
     // The message is "Duplicate entry 'a-1' for key 'table.index'". MariaDB leaves the table out.
-    let named = message.rsplit('\'').nth(1).unwrap_or_default();
-    let names_index =
-        |index: &str| named.strip_suffix(index).is_some_and(|table| table.is_empty() || table.ends_with('.'));
+    let index_in_message = message.rsplit('\'').nth(1).unwrap_or_default();
+    let names_index = |index: &str| {
+        index_in_message.strip_suffix(index).is_some_and(|table| table.is_empty() || table.ends_with('.'))
+    };
     Duplicate::new(entry, names_index, Some(message), tx.reservations.expected())
 }
 
@@ -178,30 +179,33 @@ fn gives_its_parents(job: Job<'_>) -> bool {
     }
 
     // An UPDATE must assign plain values to the foreign key columns.
-    let is_parent = |name: &String| {
+    let is_foreign_key_column = |name: &String| {
         let mut parts = table.parents.iter().flat_map(|parent| &parent.key.parts);
         parts.any(|part| table.column(name) == Some(part.column))
     };
     let is_computed = |(name, value): (&String, &Value)| {
-        is_parent(name) && matches!(value.kind, ValueKind::Expression | ValueKind::Default)
+        is_foreign_key_column(name) && matches!(value.kind, ValueKind::Expression | ValueKind::Default)
     };
     if write.assigned.iter().zip(&write.values).any(is_computed) {
         return false;
     }
 
+    if write.verb != Verb::Insert {
+        return true;
+    }
+
     // An INSERT must give plain values too, and must not leave such a column to its default.
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
     let omits_default = |(column, default): (&Column, &Option<_>)| {
-        is_parent(&column.name)
+        is_foreign_key_column(&column.name)
             && default.is_some()
             && !names.iter().any(|name| name.eq_ignore_ascii_case(&column.name))
     };
-    write.verb != Verb::Insert
-        || !table.columns.iter().zip(&table.defaults).any(omits_default)
-            && !write
-                .rows
-                .iter(job.sql().as_bytes(), job.settings.mode)
-                .any(|row| names.iter().zip(row.iter()).any(is_computed))
+    if table.columns.iter().zip(&table.defaults).any(omits_default) {
+        return false;
+    }
+    let mut rows = write.rows.iter(job.sql().as_bytes(), job.settings.mode);
+    !rows.any(|row| names.iter().zip(row.iter()).any(is_computed))
 }
 
 /// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. Without an error message, neither

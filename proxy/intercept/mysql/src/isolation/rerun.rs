@@ -46,9 +46,15 @@ pub(crate) enum Skips {
 
 /// The statements that bring the session back to where it was before a statement, after a ROLLBACK.
 #[derive(Clone, Default)]
-pub(crate) struct Restart(Vec<String>);
+pub(crate) struct Restart {
+    statements: Vec<String>,
+}
 
 impl Restart {
+    fn from_opening<'s>(opening: impl IntoIterator<Item = &'s str>) -> Self {
+        Self { statements: opening.into_iter().map(str::to_owned).collect() }
+    }
+
     /// Builds the restart for the statement that is about to run. `None` if the statement is not the first of its transaction, or
     /// if the transaction cannot be begun identically. With `autocommit = 0` this may cost a ping.
     pub(crate) async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
@@ -60,18 +66,22 @@ impl Restart {
 
         // A ROLLBACK must lose nothing and go unnoticed. So the transaction must not have written, been aborted or be an XA
         // transaction, and the client must not track the transaction's state (`session_track_transaction_info`).
-        let mut is_first = !has_written
-            && link.state.aborted().is_none()
-            && !link.state.is_tracked()
-            && link.server.xa().is_none();
-        if is_first && !link.state.autocommit() && !link.state.in_transaction() {
+        if has_written
+            || link.state.aborted().is_some()
+            || link.state.is_tracked()
+            || link.server.xa().is_some()
+        {
+            return Ok(None);
+        }
+        if !link.state.autocommit() && !link.state.in_transaction() {
             // An ERR packet has no status flags, so a failed statement may have opened a transaction unnoticed. The ping shows
             // that.
             let QueryResult::Ok(ok, _) = link.server.ping().await? else { return Err(End::Done) };
-            is_first =
-                ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !link.transaction_start.may_have_savepoint();
+            if ok.status & (IN_TRANS | AUTOCOMMIT) != 0 || link.transaction_start.may_have_savepoint() {
+                return Ok(None);
+            }
         }
-        Ok(is_first.then(|| Self(opening.into_iter().map(str::to_owned).collect())))
+        Ok(Some(Self::from_opening(opening)))
     }
 
     /// Like [`Self::of`], without a round trip. It returns `None` if an earlier error may have made the status flags stale.
@@ -83,8 +93,10 @@ impl Restart {
             && state.unverified_error().is_none()
             && !state.is_tracked()
             && !link.transaction_start.may_have_savepoint();
-        let opening = link.transaction_start.opening(state.in_transaction()).filter(|_| is_first)?;
-        Some(Self(opening.into_iter().map(str::to_owned).collect()))
+        if !is_first {
+            return None;
+        }
+        link.transaction_start.opening(state.in_transaction()).map(Self::from_opening)
     }
 
     /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them. `None` if they cannot be saved.
@@ -105,14 +117,15 @@ impl Restart {
         if values.is_empty() {
             return Ok(Some(self));
         }
-        self.0.insert(0, format!("SET {}", restore.join(", ")));
+        self.statements.insert(0, format!("SET {}", restore.join(", ")));
         let saved = link.server.query_one(&format!("SET {}", save.join(", "))).await?;
         Ok(matches!(saved, QueryResult::Ok(..)).then_some(self))
     }
 
     /// Rolls back and begins again. False if that has failed, or if a table without transactions keeps its changes.
     pub(crate) async fn run(&self, link: &mut Link) -> Result<bool, End> {
-        let statements: Vec<&str> = [ROLLBACK].into_iter().chain(self.0.iter().map(String::as_str)).collect();
+        let statements: Vec<&str> =
+            [ROLLBACK].into_iter().chain(self.statements.iter().map(String::as_str)).collect();
         for result in link.server.query(&statements).await? {
             match result {
                 // ROLLBACK warns if it could not undo the changes to a table without transactions.
@@ -145,14 +158,21 @@ pub(crate) struct Rerun {
     restart: Option<Restart>,
     /// The global lock that the last run has met, and the time since the first run.
     retry: Retry,
-    /// How the statement skips locked rows, and when it began to.
-    skips: Option<(Skips, Instant)>,
+    /// Set if the statement has SKIP LOCKED.
+    skipping: Option<Skipping>,
     /// The budget of further runs.
     repeats: Repeats,
     /// The statement's last run has stopped at a row lock, without waiting.
     has_met_row_lock: bool,
     /// The rows that the service account holds, so that the next run of a read with SKIP LOCKED passes them.
     pub(super) held_rows: Option<Box<HeldRows>>,
+}
+
+/// How a statement skips locked rows, and since when.
+#[derive(Clone, Copy)]
+struct Skipping {
+    mode: Skips,
+    since: Instant,
 }
 
 /// The steps that happen once for a statement, in their order.
@@ -208,7 +228,7 @@ impl Rerun {
     pub(super) fn tailor(&mut self, restart: Option<Restart>, skips: Option<Skips>) {
         self.set_up(restart);
         self.progress = Progress::Tailored;
-        self.skips = skips.map(|skips| (skips, Instant::now()));
+        self.skipping = skips.map(|mode| Skipping { mode, since: Instant::now() });
     }
 
     /// The local transaction has begun anew, so the next run takes all steps of a first one. The budget stays as it is.
@@ -249,7 +269,8 @@ impl Rerun {
     /// The read stops probing if a probe has failed, and the reservation after that had no wait (`Reserved::AtOnce`). The row
     /// lock is then no global transaction's, so the read may simply wait for it.
     pub(super) fn may_probe(&self, reserved: Reserved) -> bool {
-        self.may_avoid_waits() && !(self.has_met_row_lock && reserved == Reserved::AtOnce)
+        let is_ordinary_row_lock = self.has_met_row_lock && reserved == Reserved::AtOnce;
+        self.may_avoid_waits() && !is_ordinary_row_lock
     }
 
     /// A probe has met a row lock, and the read runs again. The result of `spend` does not matter, because `may_probe` allows
@@ -261,8 +282,8 @@ impl Rerun {
 
     /// How the next run skips undecided rows, if it does.
     pub(crate) fn skips(&self) -> Option<Skips> {
-        let (skips, begun) = self.skips?;
-        (self.may_avoid_waits() && begun.elapsed() < SKIPPING).then_some(skips)
+        let Skipping { mode, since } = self.skipping?;
+        (self.may_avoid_waits() && since.elapsed() < SKIPPING).then_some(mode)
     }
 
     /// How long a run's lock check waits while it keeps its row locks. A statement with SKIP LOCKED that can run again does not
@@ -325,9 +346,10 @@ impl Rerun {
         error: &MissError,
     ) -> Result<bool, End> {
         self.retry.note_miss(error);
-        let Some((keys, begun)) = self.retry.due(link.lock_wait()).filter(|_| self.spend()) else {
+        let Some((keys, begun)) = self.retry.due(link.lock_wait()) else { return Ok(false) };
+        if !self.spend() {
             return Ok(false);
-        };
+        }
         link.roll_back().await?;
         link.write_log.retrying();
         Box::pin(await_keys(link, tx, keys, begun)).await

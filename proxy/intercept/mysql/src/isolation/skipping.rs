@@ -117,7 +117,7 @@ impl Skipped {
         let exclude_from = |lookup: &Lookup| {
             let keys = Vec::from_iter(lookup.rows.iter().cloned());
             let table = lookup.entry.table.as_ref().ok()?;
-            excluding(text, settings.mode, (analysis, literals), settings.schema.as_deref(), (table, &keys))
+            excluding(text, settings.mode, analysis, literals, settings.schema.as_deref(), table, &keys)
         };
         let rewritten =
             self.tables.iter().filter(|lookup| lookup.rows.len() <= MAX_EXCLUDED).find_map(exclude_from)?;

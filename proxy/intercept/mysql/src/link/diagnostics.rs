@@ -103,14 +103,26 @@ impl DiagnosticsArea {
     /// unless the code that ran the statement has already saved its diagnostics. A saved ROW_COUNT() shows that it has.
     pub(super) fn overwritten_by_wait(&mut self, overwritten: Diagnostics) {
         if self.saved.as_ref().is_none_or(|saved| saved.rows.is_none()) {
-            self.saved =
-                Some(Diagnostics { found: self.saved.take().and_then(|saved| saved.found), ..overwritten });
+            let found = self.saved.take().and_then(|saved| saved.found);
+            self.saved = Some(Diagnostics { found, ..overwritten });
         }
     }
 
     /// Saves the value of FOUND_ROWS() that the client must see next.
     pub(super) fn save_found_rows(&mut self, found: i64) {
         self.saved.get_or_insert_default().found = Some(found);
+    }
+}
+
+/// Replaces the count in a reply to `SHOW COUNT(*) …` by the number of rows in the reply to the list, if that is higher.
+fn raise_count_to_list(count_reply: &mut Vec<u8>, list_reply: &[u8], deprecate_eof: bool) {
+    let is_binary = false;
+    if let Some(listed) = rows_in(list_reply, deprecate_eof)
+        && let Some(count) = count_in(count_reply, deprecate_eof)
+        && count < listed
+        && let Some(raised) = with_values(count_reply, &[(0, listed)], is_binary, deprecate_eof)
+    {
+        *count_reply = raised;
     }
 }
 
@@ -203,32 +215,22 @@ impl Diagnostics {
 
     /// Reads the replies to [`Self::queries`]. `server.found` must not have changed in between.
     pub(crate) async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
-        // `found` says that `COUNTED` was sent. Its reply then comes before the third of the four others.
-        let found = server.found.saved().is_none();
-        let mut results = [const { Vec::new() }; 4];
-        for (at, result) in results.iter_mut().enumerate() {
-            if found && at == 2 {
-                let counted = server.single_result().await?;
-                server.found.queried(&counted);
-            }
-            *result = buffer_reply(server, Expect::Results).await?;
+        let has_sent_counted = server.found.saved().is_none();
+        let warnings = buffer_reply(server, Expect::Results).await?;
+        let errors = buffer_reply(server, Expect::Results).await?;
+        if has_sent_counted {
+            let counted = server.single_result().await?;
+            server.found.queried(&counted);
         }
+        let mut warning_count = buffer_reply(server, Expect::Results).await?;
+        let mut error_count = buffer_reply(server, Expect::Results).await?;
+
         // On MySQL, `COUNTED` has reset the counts, which then include only its deprecation warning for FOUND_ROWS().
-        let deprecate_eof = server.deprecates_eof();
-
-        // So the number of listed rows replaces a lower count.
-        for at in 0..if found { 2 } else { 0 } {
-            let listed = rows_in(&results[at], deprecate_eof);
-            let count = count_in(&results[at + 2], deprecate_eof);
-            let more = listed.filter(|listed| count.is_some_and(|count| count < *listed));
-
-            // Write the new count into column 0. `false` says that the row is in the text protocol.
-            let reply = more.and_then(|n| with_values(&results[at + 2], &[(0, n)], false, deprecate_eof));
-            if let Some(reply) = reply {
-                results[at + 2] = reply;
-            }
+        if has_sent_counted {
+            raise_count_to_list(&mut warning_count, &warnings, server.deprecates_eof());
+            raise_count_to_list(&mut error_count, &errors, server.deprecates_eof());
         }
-        Ok(DiagnosticsReplies(results))
+        Ok(DiagnosticsReplies([warnings, errors, warning_count, error_count]))
     }
 
     /// Clears the in-transaction flags in the saved replies, which the client gets after the COMMIT.

@@ -1,12 +1,8 @@
 //! Answers SHOW WARNINGS, ROW_COUNT() and the like from the saved diagnostics, where the server's own would be wrong.
 //!
 //! They are wrong after the proxy has run queries of its own behind the client's statement (`super::diagnostics`). The saved
-//! `Diagnostics` have ROW_COUNT() (`rows`) and FOUND_ROWS() (`found`). After warnings, `reply` also has four raw replies:
-//!
-//! | index | reply to |
-//! |---|---|
-//! | 0 | `SHOW WARNINGS` |
-//! | 1 | `SHOW ERRORS` |
+//! `Diagnostics` have ROW_COUNT() (`rows`) and FOUND_ROWS() (`found`). After warnings, `reply` also has the raw replies to four SHOW
+//! statements.
 //! | 2 | `SHOW COUNT(*) WARNINGS` |
 //! | 3 | `SHOW COUNT(*) ERRORS` |
 //!
@@ -28,13 +24,25 @@ use atone_sql::{
     token::Token,
 };
 
+/// The indexes of the replies in `Diagnostics::reply`.
+const SHOW_WARNINGS: usize = 0;
+const SHOW_ERRORS: usize = 1;
+const SHOW_WARNING_COUNT: usize = 2;
+const SHOW_ERROR_COUNT: usize = 3;
+
 /// What a client's query wants from the saved diagnostics.
 enum DiagnosticsQuery {
-    /// A SHOW statement: the index of its saved reply, and its LIMIT.
-    Show(usize, Option<usize>),
-    /// A SELECT: the index and the saved value of each column to replace. The flag says whether the query selects a warning or
-    /// error count. MariaDB keeps the diagnostics after such a query.
-    Values(Vec<(usize, i64)>, bool),
+    Show {
+        /// The index of its saved reply.
+        which: usize,
+        limit: Option<usize>,
+    },
+    Select {
+        /// The index and the saved value of each column to replace.
+        values: Vec<(usize, i64)>,
+        /// It selects a warning or error count. MariaDB keeps the diagnostics after such a query.
+        counts_conditions: bool,
+    },
 }
 
 /// A diagnostic value in a select list: ROW_COUNT(), FOUND_ROWS(), LAST_INSERT_ID(), `@@warning_count` or `@@error_count`.
@@ -56,7 +64,8 @@ fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
         [function, open, close, alias @ ..] if open.is_punct(text, b'(') && close.is_punct(text, b')') => {
             let known =
                 [("ROW_COUNT", Item::Rows), ("FOUND_ROWS", Item::Found), ("LAST_INSERT_ID", Item::LastId)];
-            (known.into_iter().find(|(name, _)| function.is_word(text, name))?.1, alias)
+            let (_, item) = known.into_iter().find(|(name, _)| function.is_word(text, name))?;
+            (item, alias)
         }
         [variable, alias @ ..] => {
             let name = variable.text(text).to_ascii_lowercase();
@@ -68,12 +77,12 @@ fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
         }
         [] => return None,
     };
-    let named = match alias {
+    let is_alias = match alias {
         [] | [_] => true,
         [word, _] => word.is_word(text, "AS"),
         _ => false,
     };
-    named.then_some(found)
+    is_alias.then_some(found)
 }
 
 /// Whether a text selects ROW_COUNT() or FOUND_ROWS(), and nothing but diagnostic values.
@@ -101,29 +110,29 @@ pub(crate) async fn reply_from_diagnostics(
     let deprecate_eof = link.server.deprecates_eof();
 
     // The plan rules most statements out, so that they need not be lexed. An execution that opens a cursor returns no row yet.
-    let may_ask =
-        sql.plan.may_ask_diagnostics() && (command.is_query() || prepared && !command.opens_cursor());
-    let text = may_ask.then(|| sql.text());
-    match (text.and_then(|text| diagnostics.parse_query(text, deprecate_eof)), &diagnostics.reply) {
+    let returns_rows_at_once = command.is_query() || (prepared && !command.opens_cursor());
+    let may_ask = sql.plan.may_ask_diagnostics() && returns_rows_at_once;
+    let query = if may_ask { diagnostics.parse_query(sql.text(), deprecate_eof) } else { None };
+    match (query, &diagnostics.reply) {
         // The saved replies have text rows, which do not suit a prepared SHOW.
-        (Some(DiagnosticsQuery::Show(which, limit)), Some(reply)) if !prepared => {
+        (Some(DiagnosticsQuery::Show { which, limit }), Some(reply)) if !prepared => {
             let cut = limit.and_then(|limit| first_rows(&reply[which], limit, deprecate_eof));
             link.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
             // Save the diagnostics again, since the client may ask once more. After a result set, ROW_COUNT() is -1 (`NO_ROWS`).
             link.diagnostics.statement_left(Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics }));
         }
-        (Some(DiagnosticsQuery::Values(values, counts)), _) => {
+        (Some(DiagnosticsQuery::Select { values, counts_conditions }), _) => {
             link.server.send(command).await?;
             let result = buffer_reply(&mut link.server, Expect::Results).await?;
             let reply = with_values(&result, &values, prepared, deprecate_eof).unwrap_or(result);
             link.client.write(&reply).await?;
-            if counts && link.mysql.is_mariadb() {
+            if counts_conditions && link.mysql.is_mariadb() {
                 let kept = Diagnostics { rows: Some(NO_ROWS), found: None, ..diagnostics };
                 link.diagnostics.statement_left(Some(kept));
             }
         }
         // The command goes its usual way. If the proxy refuses it, the saved diagnostics must still be there.
-        (Some(DiagnosticsQuery::Show(..)) | None, _) => {
+        (Some(DiagnosticsQuery::Show { .. }) | None, _) => {
             link.diagnostics.keep_for_refusal(diagnostics);
             return Ok(false);
         }
@@ -140,7 +149,7 @@ async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> R
     let deprecate_eof = link.server.deprecates_eof();
     let reply = diagnostics.reply.as_ref().filter(|_| !link.mysql.is_mariadb());
 
-    let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
+    let warnings = reply.and_then(|reply| count_in(&reply[SHOW_WARNING_COUNT], deprecate_eof));
     let mut payload = payload.to_vec();
     if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
         payload[ok.status_at + 2..ok.status_at + 4].copy_from_slice(&warnings.to_le_bytes());
@@ -162,15 +171,16 @@ impl Diagnostics {
             self.reply.as_ref()?;
             let words: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            return match words.as_slice() {
-                [b"WARNINGS"] => Some(DiagnosticsQuery::Show(0, None)),
-                [b"ERRORS"] => Some(DiagnosticsQuery::Show(1, None)),
-                [b"WARNINGS", b"LIMIT", limit] => Some(DiagnosticsQuery::Show(0, Some(number(limit)?))),
-                [b"ERRORS", b"LIMIT", limit] => Some(DiagnosticsQuery::Show(1, Some(number(limit)?))),
-                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => Some(DiagnosticsQuery::Show(2, None)),
-                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => Some(DiagnosticsQuery::Show(3, None)),
-                _ => None,
+            let (which, limit) = match words.as_slice() {
+                [b"WARNINGS"] => (SHOW_WARNINGS, None),
+                [b"ERRORS"] => (SHOW_ERRORS, None),
+                [b"WARNINGS", b"LIMIT", limit] => (SHOW_WARNINGS, Some(number(limit)?)),
+                [b"ERRORS", b"LIMIT", limit] => (SHOW_ERRORS, Some(number(limit)?)),
+                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => (SHOW_WARNING_COUNT, None),
+                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => (SHOW_ERROR_COUNT, None),
+                _ => return None,
             };
+            return Some(DiagnosticsQuery::Show { which, limit });
         }
         if !first.is_word(text, "SELECT") {
             return None;
@@ -184,15 +194,18 @@ impl Diagnostics {
             let value = match item {
                 Item::Rows => self.rows,
                 Item::Found => self.found,
-                Item::Warnings => count(2),
-                Item::Errors => count(3),
+                Item::Warnings => count(SHOW_WARNING_COUNT),
+                Item::Errors => count(SHOW_ERROR_COUNT),
                 // LAST_INSERT_ID() may stand in the list, but it is not saved, so the server's value stays.
                 Item::LastId => None,
             };
             Some((at, value?))
         };
         let values: Vec<(usize, i64)> = items.iter().enumerate().filter_map(value).collect();
-        let counts = items.iter().any(|item| matches!(item, Item::Warnings | Item::Errors));
-        (!values.is_empty()).then_some(DiagnosticsQuery::Values(values, counts))
+        if values.is_empty() {
+            return None;
+        }
+        let counts_conditions = items.iter().any(|item| matches!(item, Item::Warnings | Item::Errors));
+        Some(DiagnosticsQuery::Select { values, counts_conditions })
     }
 }

@@ -52,16 +52,22 @@ impl LevelTracker {
     /// keeps them. The first statement in the transaction sets `begun`, and the first one after its end clears all four.
     pub(crate) fn note(&mut self, sql: &[u8], in_transaction: bool) {
         // A transaction's own level ends with that transaction.
-        self.overridden &= in_transaction || !self.begun;
-        self.lowered &= self.overridden;
-        self.is_serializable &= self.overridden;
+        if self.begun && !in_transaction {
+            self.overridden = false;
+        }
+        if !self.overridden {
+            self.lowered = false;
+            self.is_serializable = false;
+        }
         self.begun = in_transaction;
 
         // A level from SET TRANSACTION applies to one transaction only. In an open transaction, a BEGIN starts another one.
         // Outside one, any earlier statement since the SET may have autocommitted, and so used up the level.
         let begins_another =
             if in_transaction { starts_with(sql, &["BEGIN", "START"]) } else { self.is_given_level_used };
-        self.given.take_if(|_| begins_another);
+        if begins_another {
+            self.given = None;
+        }
         self.is_given_level_used = true;
         if sql.is_empty() {
             return;
@@ -71,25 +77,34 @@ impl LevelTracker {
         // says which session state a text may change: `None` for a query that only mentions these words, and `Settings` for a
         // single SET that leaves the schema and `sql_mode` alone.
         let names_level =
-            mentions(sql, b"TX_ISOLATION") || mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION");
-        let sets = names_level && effect(sql) != Effect::None;
-        if starts_with(sql, &["CALL", "EXECUTE"]) || sets && (in_transaction || !sets_only_default(sql)) {
-            (self.overridden, self.begun) = (true, false);
-
-            // The level is certain only after a single `SET TRANSACTION …` (`is_plain`) outside a transaction.
-            let is_plain = second_word(sql).is_some_and(|word| word.eq_ignore_ascii_case(b"TRANSACTION"))
-                && effect(sql) == Effect::Settings;
-            self.given = (sets && is_plain && !in_transaction).then(|| named_level(sql));
-            self.is_given_level_used = false;
-            if sets {
-                let level = named_level(sql);
-                self.is_serializable = level == NamedLevel::Serializable;
-
-                // Inside a transaction, the SET does not show which level that transaction has begun with.
-                self.lowered |=
-                    in_transaction || !matches!(level, NamedLevel::RepeatableRead | NamedLevel::Serializable);
-            }
+            mentions(sql, b"TX_ISOLATION") || (mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION"));
+        let sets_level = names_level && effect(sql) != Effect::None;
+        let may_run_any_set = starts_with(sql, &["CALL", "EXECUTE"]);
+        let may_override = may_run_any_set || (sets_level && (in_transaction || !sets_only_default(sql)));
+        if !may_override {
+            return;
         }
+        self.overridden = true;
+        self.begun = false;
+        self.given = None;
+        self.is_given_level_used = false;
+        if !sets_level {
+            return;
+        }
+
+        // The level is certain only after a single `SET TRANSACTION …` outside a transaction.
+        let level = named_level(sql);
+        let is_set_transaction = second_word(sql)
+            .is_some_and(|word| word.eq_ignore_ascii_case(b"TRANSACTION"))
+            && effect(sql) == Effect::Settings;
+        if is_set_transaction && !in_transaction {
+            self.given = Some(level);
+        }
+        self.is_serializable = level == NamedLevel::Serializable;
+
+        // Inside a transaction, the SET does not show which level that transaction has begun with.
+        self.lowered |=
+            in_transaction || !matches!(level, NamedLevel::RepeatableRead | NamedLevel::Serializable);
     }
 
     /// Whether the open or next transaction may have a level of its own.

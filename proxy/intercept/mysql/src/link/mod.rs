@@ -59,6 +59,7 @@ pub(crate) use diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS, PendingDi
 pub(crate) use diagnostics_reply::reply_from_diagnostics;
 pub(crate) use found_rows::FOUND_ROWS_QUERY;
 pub(crate) use handles::ColumnSource;
+pub(crate) use prepared::NamedStatement;
 pub(crate) use relay::{Relayed, await_whole, reply_but_end};
 pub(crate) use result_set::{
     QueryResult, TextRow, edit_statuses, edit_statuses_of, end_packet, last_payload,

@@ -52,7 +52,7 @@ const MAX_NAMES: usize = 1000;
 const NO_STATEMENT: u32 = u32::MAX - 1;
 
 /// The commands that name a statement.
-const NAMING: [u8; 6] = [
+const COMMANDS_WITH_ID: [u8; 6] = [
     command::STMT_EXECUTE,
     command::STMT_BULK_EXECUTE,
     command::STMT_SEND_LONG_DATA,
@@ -75,11 +75,19 @@ pub(crate) struct Statements {
     last: Option<u32>,
     /// A statement was prepared whose text was too large to keep. An unknown id may then name that one.
     has_oversized: bool,
-    /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
-    by_name: BTreeMap<String, (u64, Bytes)>,
+    /// Statements prepared with the SQL command PREPARE, by name.
+    by_name: BTreeMap<String, NamedStatement>,
     /// The entry of `by_name` that the running EXECUTE names, with the values of its USING variables in place of its parameters.
     /// `None` if those were not read.
-    pub with_values: Option<(u64, Bytes)>,
+    pub with_values: Option<NamedStatement>,
+}
+
+/// A statement that the SQL command PREPARE has defined.
+#[derive(Clone)]
+pub(crate) struct NamedStatement {
+    /// The context epoch at which it was prepared.
+    pub epoch: u64,
+    pub text: Bytes,
 }
 
 struct Prepared {
@@ -104,7 +112,7 @@ struct Prepared {
     /// new prepare, as it could without the proxy.
     typed_by: Option<u32>,
     /// For each parameter, the long data that was sent for the next execution.
-    long: Vec<Option<Vec<u8>>>,
+    long_values: Vec<Option<Vec<u8>>>,
     /// Some long data was too large to keep.
     too_long: bool,
     /// The epochs at which the statement was prepared. They identify the settings under which the server has read its text.
@@ -123,6 +131,12 @@ struct Extended {
 /// whose statement has other handles.
 pub(super) fn names_no_statement(payload: &[u8]) -> bool {
     params::statement_id(payload) == Some(NO_STATEMENT)
+}
+
+/// The index of the parameter that a COM_STMT_SEND_LONG_DATA is for. It follows the command byte and the statement's id.
+fn long_data_parameter(payload: &[u8]) -> Option<usize> {
+    let index = payload.get(5..LONG_DATA_HEAD)?;
+    Some(usize::from(u16::from_le_bytes([index[0], index[1]])))
 }
 
 impl Statements {
@@ -146,7 +160,7 @@ impl Statements {
             types: Vec::new(),
             types_unsent: false,
             typed_by: None,
-            long: vec![None; usize::from(params)],
+            long_values: vec![None; usize::from(params)],
             too_long: false,
             reading,
         };
@@ -189,7 +203,7 @@ impl Statements {
     pub(super) fn selection(&self, payload: &[u8], attributes: bool, chosen: &[usize]) -> Option<Vec<u8>> {
         let prepared = self.get(payload)?;
         let count = usize::from(prepared.params);
-        params::selection(payload, count, attributes, prepared.types.clone(), &prepared.long, chosen)
+        params::selection(payload, count, attributes, prepared.types.clone(), &prepared.long_values, chosen)
     }
 
     pub(super) fn has_handles(&self) -> bool {
@@ -278,10 +292,11 @@ impl Statements {
         // the empty list.
         let is_fresh = !self.handles.has_seen_other_types(id, &[]);
         self.handles.note_types(id, &types);
-        self.known.entry(id).and_modify(|prepared| {
-            prepared.typed_by =
-                params::statement_id(head).filter(|handle| is_fresh || prepared.typed_by == Some(*handle));
-        });
+        if let Some(prepared) = self.known.get_mut(&id) {
+            let handle = params::statement_id(head);
+            let has_made_all_executions = is_fresh || prepared.typed_by == handle;
+            prepared.typed_by = if has_made_all_executions { handle } else { None };
+        }
     }
 
     /// The server has prepared the text of a shared statement again.
@@ -298,23 +313,25 @@ impl Statements {
     /// The id is `NO_STATEMENT` if the command must not reach the statement: a close while other handles remain, or a fetch from
     /// a cursor that is gone.
     pub(super) fn resolve(&mut self, head: &[u8], is_mariadb: bool) -> Option<Resolved> {
-        let named = params::statement_id(head).filter(|_| NAMING.contains(&head[0]))?;
+        let named = params::statement_id(head).filter(|_| COMMANDS_WITH_ID.contains(&head[0]))?;
 
         // On MariaDB the id -1 means the last prepared statement.
         let handle = if named == u32::MAX && is_mariadb { self.last? } else { named };
         let id = self.handles.get(handle)?.statement;
         let user = self.handles.user(id)?;
-        let unknown = Resolved { id: NO_STATEMENT, needs_reset: None };
+        let to_statement = Resolved { id, needs_reset: None };
+        let to_no_statement = Resolved { id: NO_STATEMENT, needs_reset: None };
 
         // A close reaches the statement only if this is its last open handle. Any other command of the current user goes to the
         // statement as it is.
         match head[0] {
             command::STMT_CLOSE => {
-                return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
+                let was_last_handle = self.handles.remove(handle);
+                return Some(if was_last_handle { to_statement } else { to_no_statement });
             }
-            _ if user == handle => return Some(Resolved { id, ..unknown }),
+            _ if user == handle => return Some(to_statement),
             // Another handle has used the statement since, which has closed this handle's cursor.
-            command::STMT_FETCH => return Some(unknown),
+            command::STMT_FETCH => return Some(to_no_statement),
             _ => {}
         }
 
@@ -332,7 +349,8 @@ impl Statements {
             user.types = std::mem::take(&mut prepared.types).into();
         }
         let own = self.handles.get_mut(handle)?;
-        (prepared.types, prepared.types_unsent) = (std::mem::take(&mut own.types).into(), true);
+        prepared.types = std::mem::take(&mut own.types).into();
+        prepared.types_unsent = true;
         prepared.carried = own.comments.carried();
         self.handles.set_user(id, handle);
         Some(Resolved { id, needs_reset })
@@ -348,7 +366,7 @@ impl Statements {
     }
 
     /// The SQL command PREPARE has defined this name, with the context epoch and text if they are known.
-    pub(crate) fn name_defined(&mut self, name: String, statement: Option<(u64, Bytes)>) {
+    pub(crate) fn name_defined(&mut self, name: String, statement: Option<NamedStatement>) {
         match statement.filter(|_| self.by_name.len() < MAX_NAMES) {
             Some(statement) => self.by_name.insert(name, statement),
             None => self.by_name.remove(&name),
@@ -360,8 +378,8 @@ impl Statements {
         self.by_name.clear();
     }
 
-    /// The context epoch and the text of a statement that the SQL command PREPARE has defined, if they are known.
-    pub(crate) fn named(&self, name: &str) -> Option<&(u64, Bytes)> {
+    /// The statement that the SQL command PREPARE has defined under this name, if it is known.
+    pub(crate) fn named(&self, name: &str) -> Option<&NamedStatement> {
         self.by_name.get(name)
     }
 
@@ -380,7 +398,7 @@ impl Statements {
 
     /// For each parameter of an execution, whether it was sent as long data.
     pub(crate) fn long_parameters(&self, payload: &[u8]) -> Option<Vec<bool>> {
-        Some(self.get(payload)?.long.iter().map(Option::is_some).collect())
+        Some(self.get(payload)?.long_values.iter().map(Option::is_some).collect())
     }
 
     /// The proxy has refused a COM_STMT_PREPARE, so MariaDB's id -1 must name no statement. The server has not seen the failure,
@@ -392,7 +410,7 @@ impl Statements {
     /// Resolves the id -1, which on MariaDB means the last prepared statement.
     pub(crate) fn numbered(&self, command: Command) -> Command {
         match (params::statement_id(&command.payload), self.last) {
-            (Some(u32::MAX), Some(last)) if NAMING.contains(&command.code()) => {
+            (Some(u32::MAX), Some(last)) if COMMANDS_WITH_ID.contains(&command.code()) => {
                 let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
                 Command::new(payload)
             }
@@ -406,42 +424,44 @@ impl Statements {
         match payload.first() {
             Some(&command::STMT_PREPARE) => self.last = None,
             Some(&command::STMT_CLOSE) => {
-                self.last = self.last.filter(|last| Some(*last) != params::statement_id(payload));
+                if self.last == params::statement_id(payload) {
+                    self.last = None;
+                }
                 if let Some(gone) = params::statement_id(payload).and_then(|id| self.known.remove(&id)) {
-                    self.long_data -= gone.long.iter().flatten().map(Vec::len).sum::<usize>();
+                    self.long_data -= gone.long_values.iter().flatten().map(Vec::len).sum::<usize>();
                     self.long_data_memory.lower_to(self.long_data);
                 }
             }
             Some(&command::STMT_RESET) => self.forget_long_data(payload),
-            Some(&command::STMT_SEND_LONG_DATA) => self.long_data(payload),
+            Some(&command::STMT_SEND_LONG_DATA) => self.keep_long_data(payload),
             _ => {}
         }
     }
 
-    /// Records long data that was too large to keep. The parameter, whose index is in bytes 5 and 6, still counts as sent ahead.
+    /// Records long data that was too large to keep. The parameter still counts as sent ahead.
     pub(crate) fn too_long(&mut self, payload: &[u8]) {
         let id = params::statement_id(payload);
         let id = if id == Some(u32::MAX) { self.last } else { id };
         if let Some(prepared) = id.and_then(|id| self.known.get_mut(&id)) {
             prepared.too_long = true;
-            let at = payload.get(5..7).map(|at| usize::from(u16::from_le_bytes([at[0], at[1]])));
-            if let Some(slot) = at.and_then(|at| prepared.long.get_mut(at)) {
+            if let Some(slot) =
+                long_data_parameter(payload).and_then(|index| prepared.long_values.get_mut(index))
+            {
                 slot.get_or_insert_default();
             }
         }
     }
 
     /// Keeps the data of a COM_STMT_SEND_LONG_DATA, if it is within the limit and the memory budget.
-    fn long_data(&mut self, payload: &[u8]) {
+    fn keep_long_data(&mut self, payload: &[u8]) {
         let total = self.long_data + payload.len().saturating_sub(LONG_DATA_HEAD);
         let has_room = total <= LONG_DATA_LIMIT && self.long_data_memory.raise_to(total).is_ok();
         let Some(prepared) = self.get_mut(payload) else {
             return;
         };
-        let (Some(at), Some(data)) = (payload.get(5..7), payload.get(LONG_DATA_HEAD..)) else { return };
-        let Some(slot) = prepared.long.get_mut(usize::from(u16::from_le_bytes([at[0], at[1]]))) else {
-            return;
-        };
+        let Some(index) = long_data_parameter(payload) else { return };
+        let Some(slot) = prepared.long_values.get_mut(index) else { return };
+        let data = &payload[LONG_DATA_HEAD..];
         let kept = slot.get_or_insert_default();
         if !has_room {
             prepared.too_long = true;
@@ -457,13 +477,14 @@ impl Statements {
             return;
         };
         prepared.too_long = false;
-        self.long_data -= prepared.long.iter_mut().filter_map(Option::take).map(|d| d.len()).sum::<usize>();
+        self.long_data -=
+            prepared.long_values.iter_mut().filter_map(Option::take).map(|d| d.len()).sum::<usize>();
         self.long_data_memory.lower_to(self.long_data);
     }
 
     /// Whether the next execution has long data. Such an execution cannot be repeated.
     pub(crate) fn sent_ahead(&self, payload: &[u8]) -> bool {
-        self.get(payload).is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
+        self.get(payload).is_some_and(|p| p.too_long || p.long_values.iter().any(Option::is_some))
     }
 
     pub(crate) fn sql(&self, payload: &[u8]) -> Option<&Sql> {
@@ -519,8 +540,10 @@ impl Statements {
     /// The single executions that MariaDB's COM_STMT_BULK_EXECUTE stands for, one for each row of parameters. `None`: it cannot
     /// be split.
     pub(crate) fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
-        let ahead = self.sent_ahead(payload);
-        let prepared = self.get_mut(payload).filter(|_| !ahead)?;
+        if self.sent_ahead(payload) {
+            return None;
+        }
+        let prepared = self.get_mut(payload)?;
         params::bulk_rows(payload, usize::from(prepared.params), &mut prepared.types)
     }
 
@@ -531,7 +554,7 @@ impl Statements {
             return None;
         }
         let count = usize::from(prepared.params);
-        params::execute(payload, count, attributes, &mut prepared.types, &prepared.long)
+        params::execute(payload, count, attributes, &mut prepared.types, &prepared.long_values)
     }
 }
 

@@ -88,13 +88,13 @@ pub(crate) async fn relay_reply(
     Ok(relayed)
 }
 
-/// Relays a reply, but returns the final packet instead of sending it. `ours` says that the proxy has begun the open transaction,
+/// Relays a reply, but returns the final packet instead of sending it. `hides_transaction` says that the proxy has begun the open transaction,
 /// so the status flags that the client gets must not show it.
 pub(crate) async fn reply_but_end(
     client: &mut Packets,
     server: &mut ServerConnection,
     expect: Expect,
-    ours: bool,
+    hides_transaction: bool,
 ) -> Result<(Relayed, Packet), End> {
     let mut tracker = Tracker::new(expect, server.capabilities());
     loop {
@@ -110,15 +110,18 @@ pub(crate) async fn reply_but_end(
 
         // `statuses` has the offsets of the two-byte status flags in these bytes. `outside` turns them into those of a session
         // without an open transaction.
-        for at in tracker.statuses.iter().filter(|at| ours && **at + 2 <= count) {
-            let status = outside(u16::from_le_bytes([bytes[*at], bytes[*at + 1]]));
-            bytes[*at..*at + 2].copy_from_slice(&status.to_le_bytes());
+        if hides_transaction {
+            for &at in tracker.statuses.iter().filter(|at| **at + 2 <= count) {
+                let status = outside(u16::from_le_bytes([bytes[at], bytes[at + 1]]));
+                bytes[at..at + 2].copy_from_slice(&status.to_le_bytes());
+            }
         }
         client.write(&bytes).await?;
         match progress {
             Progress::End(_) => {
-                let end = end(server, &mut tracker).await?;
-                if let Some(ok) = OkPacket::read(&end.payload).filter(|_| end.payload.first() != Some(&0xff))
+                let end = final_packet(server, &mut tracker).await?;
+                if end.payload.first() != Some(&0xff)
+                    && let Some(ok) = OkPacket::read(&end.payload)
                 {
                     // `false`: the packet answers the client's command, and not a query of the proxy.
                     server.tracked.observe_reply(&end.payload, &ok, false);
@@ -126,19 +129,20 @@ pub(crate) async fn reply_but_end(
                 return Ok((Relayed { rows: tracker.rows, outcome: tracker.outcome }, end));
             }
             // The count is 0, because the bytes have been forwarded above.
-            Progress::File(_) => progressed(Progress::File(0), &mut tracker, client, server).await?,
-            Progress::More(_) => progressed(Progress::More(0), &mut tracker, client, server).await?,
-            wrong @ Progress::Malformed(_) => progressed(wrong, &mut tracker, client, server).await?,
+            Progress::File(_) => forward_part(Progress::File(0), &mut tracker, client, server).await?,
+            Progress::More(_) => forward_part(Progress::More(0), &mut tracker, client, server).await?,
+            wrong @ Progress::Malformed(_) => forward_part(wrong, &mut tracker, client, server).await?,
         }
     }
 }
 
 /// Reads a reply's final packet. An error that the proxy has caused, as by interrupting a deadlock victim, is replaced.
-async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result<Packet> {
+async fn final_packet(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result<Packet> {
     let mut end = server.packets.packet(END_LIMIT).await?;
     if let Some(code) = tracker.outcome.error {
         let error = server.interrupts.translate_error(code, end.payload).await;
-        (tracker.outcome.error, end.payload) = (Some(error.code), error.payload);
+        tracker.outcome.error = Some(error.code);
+        end.payload = error.payload;
     }
     Ok(end)
 }
@@ -172,21 +176,26 @@ pub(crate) async fn pass_frames(
         if length < MAX_PAYLOAD {
             return Ok(());
         }
-        client.fill_to(HEADER).await?;
-        length = header(client.arrived()).map_or(0, |h| h.0);
+        length = next_frame_length(client).await?;
     }
+}
+
+/// Waits for the header of the client's next frame, and returns the length of its payload.
+async fn next_frame_length(client: &mut Packets) -> io::Result<usize> {
+    client.fill_to(HEADER).await?;
+    Ok(header(client.arrived()).map_or(0, |(length, _)| length))
 }
 
 /// Streams one frame.
 async fn pass_frame(from: &mut Packets, to: &mut Packets, length: usize) -> io::Result<()> {
-    let mut left = HEADER + length;
-    while left > 0 {
+    let mut remaining = HEADER + length;
+    while remaining > 0 {
         if from.arrived().is_empty() && !from.fill().await? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let now = from.arrived().len().min(left);
-        from.pass_on(now, to).await?;
-        left -= now;
+        let available = from.arrived().len().min(remaining);
+        from.pass_on(available, to).await?;
+        remaining -= available;
     }
     Ok(())
 }
@@ -199,21 +208,21 @@ async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expe
             Progress::End(count) => {
                 if tracker.outcome.error.is_some_and(|code| server.interrupts.may_translate(code)) {
                     server.packets.pass_on(tracker.last, client).await?;
-                    let end = end(server, &mut tracker).await?;
+                    let end = final_packet(server, &mut tracker).await?;
                     client.send(&end.payload, end.sequence).await?;
                 } else {
                     server.packets.pass_on(count, client).await?;
                 }
                 return Ok(Relayed { rows: tracker.rows, outcome: tracker.outcome });
             }
-            progress => progressed(progress, &mut tracker, client, server).await?,
+            progress => forward_part(progress, &mut tracker, client, server).await?,
         }
     }
 }
 
 /// Forwards a part of a reply that is not its end. Then it waits for more bytes, or streams the file that the server has
 /// requested.
-async fn progressed(
+async fn forward_part(
     progress: Progress,
     tracker: &mut Tracker,
     client: &mut Packets,
@@ -245,8 +254,7 @@ async fn progressed(
 async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::Result<()> {
     let mut continues_packet = false;
     loop {
-        client.fill_to(HEADER).await?;
-        let length = header(client.arrived()).map_or(0, |h| h.0);
+        let length = next_frame_length(client).await?;
         pass_frame(client, &mut server.packets, length).await?;
         if length == 0 && !continues_packet {
             return Ok(());

@@ -22,9 +22,16 @@ use atone_sql::{
     token::{Kind, Token},
 };
 
-/// Each function with its variable.
-const COUNTS: [(&str, &str); 2] =
-    [("ROW_COUNT", "@`proxy row count`"), ("FOUND_ROWS", "@`proxy found rows`")];
+/// A function, and the user variable that stands in for its calls.
+struct Count {
+    function: &'static str,
+    variable: &'static str,
+}
+
+const COUNTS: [Count; 2] = [
+    Count { function: "ROW_COUNT", variable: "@`proxy row count`" },
+    Count { function: "FOUND_ROWS", variable: "@`proxy found rows`" },
+];
 /// The first words of statements that evaluate their expressions at once. Others, such as CREATE TRIGGER, store the call for
 /// later, and must stay as they are.
 const EVALUATING: [&str; 9] =
@@ -73,39 +80,43 @@ pub(crate) fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
 /// A qualified name such as `db.ROW_COUNT()` is a stored function, and stays. A text that already has the variable was pinned
 /// before. One that `asks_only_diagnostics` is left to `diagnostics_reply`.
 fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
-    let all = tokens(text, mode).ok().filter(|_| !asks_only_diagnostics(text))?;
-    let all = all.split(|token| token.is_punct(text, b';')).next()?;
-    let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
-    let first =
-        all.iter().find(|token| !token.is_punct(text, b'(')).filter(|first| is_any(first, &EVALUATING))?;
+    let all = tokens(text, mode).ok()?;
+    if asks_only_diagnostics(text) {
+        return None;
+    }
+    let statement = all.split(|token| token.is_punct(text, b';')).next()?;
+    let verb = statement.iter().find(|token| !token.is_punct(text, b'('))?;
+    if !is_any(text, verb, &EVALUATING) {
+        return None;
+    }
 
     // Replace each call.
     let mut edits = Vec::new();
-    for (at, call) in all.windows(3).enumerate() {
-        let is_call = call[1].is_punct(text, b'(') && call[2].is_punct(text, b')');
-        let is_qualified = at > 0 && all[at - 1].is_punct(text, b'.');
-        let Some((function, variable)) = COUNTS.iter().find(|(function, _)| call[0].is_word(text, function))
+    for (at, call) in statement.windows(3).enumerate() {
+        let Some(Count { function, variable }) =
+            COUNTS.iter().find(|count| call[0].is_word(text, count.function))
         else {
             continue;
         };
+        let is_call = call[1].is_punct(text, b'(') && call[2].is_punct(text, b')');
+        let is_qualified = at > 0 && statement[at - 1].is_punct(text, b'.');
+        let is_pinned = mentions(text, variable.as_bytes());
+        if !is_call || is_qualified || is_pinned {
+            continue;
+        }
         // The inner cast limits the width to 19 characters. MariaDB takes a cast's width from its argument, and an unset variable
         // has no limit.
         let count = format!("CAST(CAST({variable} AS CHAR(19)) AS SIGNED)");
         // In a SELECT the call stays inside IFNULL, so that the column keeps its type and the server still gives any warning
         // about the function. The call is never evaluated, because the variable is not NULL.
-        let new = match first.is_word(text, "SELECT") {
-            true => format!("IFNULL({count}, {function}())"),
-            false => count,
-        };
-        let is_pinned = mentions(text, variable.as_bytes());
-        edits.extend(
-            (is_call && !is_qualified && !is_pinned).then(|| (call[0].start..call[2].end, new.into_bytes())),
-        );
+        let replacement =
+            if verb.is_word(text, "SELECT") { format!("IFNULL({count}, {function}())") } else { count };
+        edits.push((call[0].start..call[2].end, replacement.into_bytes()));
     }
 
     // A column without an alias is named after its text. So a rewritten item gets its original text as an alias, with any
     // backticks doubled. An edit with an empty range is such an alias, and no call.
-    for item in select_list(text, all).into_iter().filter(|item| !has_alias(text, item)) {
+    for item in select_list(text, statement).into_iter().filter(|item| !has_alias(text, item)) {
         let start = item.first()?.start;
         let end = item.last()?.end;
         if edits.iter().any(|(call, _)| (start..end).contains(&call.start) && !call.is_empty()) {
@@ -117,35 +128,49 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
         }
     }
 
+    if edits.is_empty() {
+        return None;
+    }
+
     // Apply the edits from the end, so that the offsets stay valid.
     edits.sort_by_key(|(range, _)| range.start);
-    let mut pinned = (!edits.is_empty()).then(|| text.to_vec())?;
-    edits.into_iter().rev().for_each(|(range, new)| drop(pinned.splice(range, new)));
+    let mut pinned = text.to_vec();
+    for (range, replacement) in edits.into_iter().rev() {
+        pinned.splice(range, replacement);
+    }
     Some(pinned)
 }
 
-/// The items of the outermost SELECT, if the statement is one.
-fn select_list<'t>(text: &[u8], all: &'t [Token]) -> Vec<&'t [Token]> {
-    let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
-    let mut start = all.iter().take_while(|token| is_any(token, &BEFORE_LIST)).count();
-    let mut items = Vec::new();
-    let mut depth = 0;
+fn is_any(text: &[u8], token: &Token, words: &[&str]) -> bool {
+    words.iter().any(|word| token.is_word(text, word))
+}
 
-    // With `start` at 0 the statement does not begin with SELECT. An item ends at a comma outside parentheses. The last one ends
-    // at a word of `AFTER_LIST`, or at the end of the tokens.
-    for at in (start..=all.len()).filter(move |_| start > 0) {
-        match all.get(at) {
-            Some(token) if token.is_punct(text, b'(') => depth += 1,
-            Some(token) if token.is_punct(text, b')') => depth -= 1,
-            Some(token) if depth > 0 || !token.is_punct(text, b',') && !is_any(token, &AFTER_LIST) => {}
-            end => {
-                items.push(&all[std::mem::replace(&mut start, at + 1)..at]);
-                if !end.is_some_and(|token| token.is_punct(text, b',')) {
-                    break;
-                }
-            }
+/// The items of the outermost SELECT, if the statement is one.
+fn select_list<'t>(text: &[u8], statement: &'t [Token]) -> Vec<&'t [Token]> {
+    let list_start = statement.iter().take_while(|token| is_any(text, token, &BEFORE_LIST)).count();
+    if list_start == 0 {
+        return Vec::new();
+    }
+
+    // An item ends at a comma outside parentheses. The last one ends at a word of `AFTER_LIST`, or at the end of the tokens.
+    let mut items = Vec::new();
+    let mut item_start = list_start;
+    let mut list_end = statement.len();
+    let mut depth = 0;
+    for (at, token) in statement.iter().enumerate().skip(list_start) {
+        if token.is_punct(text, b'(') {
+            depth += 1;
+        } else if token.is_punct(text, b')') {
+            depth -= 1;
+        } else if depth <= 0 && token.is_punct(text, b',') {
+            items.push(&statement[item_start..at]);
+            item_start = at + 1;
+        } else if depth <= 0 && is_any(text, token, &AFTER_LIST) {
+            list_end = at;
+            break;
         }
     }
+    items.push(&statement[item_start..list_end]);
     items
 }
 
@@ -174,10 +199,15 @@ pub(crate) async fn pin_row_counts(link: &mut Link, command: &mut Command, sql: 
         *sql = link.read_sql(pinned.into());
     }
     let saved = [link.diagnostics.previous_rows(), link.server.found.saved()];
-    let read = COUNTS.iter().zip(saved).filter(|((_, variable), _)| sql.plan.says(variable.as_bytes()));
-    let assignments = Vec::from_iter(read.map(|((function, variable), saved)| {
-        format!("{variable} = {}", saved.map_or_else(|| format!("{function}()"), |count| count.to_string()))
-    }));
+    let mut assignments = Vec::new();
+    for (Count { function, variable }, saved) in COUNTS.iter().zip(saved) {
+        if sql.plan.says(variable.as_bytes()) {
+            assignments.push(match saved {
+                Some(count) => format!("{variable} = {count}"),
+                None => format!("{variable} = {function}()"),
+            });
+        }
+    }
     if !assignments.is_empty() {
         link.server.query_one(&format!("SET {}", assignments.join(", "))).await?;
     }

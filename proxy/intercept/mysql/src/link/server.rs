@@ -50,8 +50,8 @@ const BYTES_PER_VALUE: usize = 32;
 const PIPELINE_LIMIT: usize = 16 << 10;
 
 /// COM_SET_OPTION payloads that enable and disable multi-statements.
-const ON: [u8; 3] = [command::SET_OPTION, 0, 0];
-const OFF: [u8; 3] = [command::SET_OPTION, 1, 0];
+const MULTI_STATEMENTS_ON: [u8; 3] = [command::SET_OPTION, 0, 0];
+const MULTI_STATEMENTS_OFF: [u8; 3] = [command::SET_OPTION, 1, 0];
 
 /// After this much silence the proxy probes whether another result will come.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -157,7 +157,7 @@ impl ServerConnection {
 
     /// The server has accepted the client's COM_SET_OPTION.
     pub(super) fn option_set(&mut self, payload: &[u8]) {
-        self.multi_option = MultiOption::chosen(payload.starts_with(&ON));
+        self.multi_option = MultiOption::chosen(payload.starts_with(&MULTI_STATEMENTS_ON));
     }
 
     /// The server has reset the session, which ends any transaction.
@@ -210,8 +210,8 @@ impl ServerConnection {
 
     /// The frames for a series of queries.
     pub(crate) fn frames_of<Q: AsRef<str>>(&self, queries: &[Q]) -> Vec<u8> {
-        Vec::from_iter(queries.iter().map(|query| packet::frames(&self.query_payload(query.as_ref()), 0).0))
-            .concat()
+        let frames = queries.iter().map(|query| command_frames(&self.query_payload(query.as_ref())));
+        Vec::from_iter(frames).concat()
     }
 
     /// Runs queries with one result each, pipelined if they are small. It preserves FOUND_ROWS() for the client.
@@ -236,8 +236,8 @@ impl ServerConnection {
     ) -> io::Result<Vec<QueryResult>> {
         let mut all: Vec<&str> = queries.iter().map(AsRef::as_ref).collect();
 
-        // A SELECT would overwrite FOUND_ROWS(), so a query that saves it may be inserted. `found` is that query's position.
-        let found = self.found.add_query(&mut all);
+        // A SELECT would overwrite FOUND_ROWS(), so a query that saves it may be inserted. Its position is kept.
+        let found_rows_query = self.found.add_query(&mut all);
         let mut results = Vec::new();
         if let Some(behind) = behind {
             self.write(&[&self.frames_of(&all)[..], behind].concat()).await?;
@@ -248,7 +248,7 @@ impl ServerConnection {
                 results.push(self.single_result().await?);
             }
         }
-        if let Some(at) = found {
+        if let Some(at) = found_rows_query {
             self.found.queried(&results.remove(at));
         }
         Ok(results)
@@ -318,9 +318,10 @@ impl ServerConnection {
         behind: &[u8],
     ) -> io::Result<Vec<QueryResult>> {
         // If multi-statements are off on the server, a COM_SET_OPTION goes first, and its reply is dropped.
-        let on = if self.multi_option.needed() { packet::frames(&ON, 0).0 } else { Vec::new() };
-        self.write(&[&on[..], &packet::frames(payload, 0).0, behind].concat()).await?;
-        if !on.is_empty() {
+        let set_option =
+            if self.multi_option.needed() { command_frames(&MULTI_STATEMENTS_ON) } else { Vec::new() };
+        self.write(&[&set_option[..], &command_frames(payload), behind].concat()).await?;
+        if !set_option.is_empty() {
             self.packets.packet(PACKET_LIMIT).await?;
         }
         let mut results = Vec::new();
@@ -335,13 +336,14 @@ impl ServerConnection {
             // command. If no command follows, the proxy would wait forever. So after a silence it sends a *probe*, a command
             // without side effects.
             if behind.is_empty() && !probed && self.is_silent().await {
-                self.packets.write(&packet::frames(&[command::STATISTICS], 0).0).await?;
+                self.packets.write(&command_frames(&[command::STATISTICS])).await?;
                 probed = true;
             }
             self.packets.fill_to(packet::HEADER).await?;
 
             // A reply to another command starts its sequence ids anew. So a gap shows that the multi-statement was killed.
-            if self.packets.arrived()[packet::HEADER - 1] != self.sequence.wrapping_add(1) {
+            let next_sequence = self.packets.arrived()[packet::HEADER - 1];
+            if next_sequence != self.sequence.wrapping_add(1) {
                 results.push(QueryResult::Error(self.error(Bytes::from_static(KILLED)).await));
                 break;
             }
@@ -380,8 +382,8 @@ impl ServerConnection {
     /// Restores the client's multi-statement option before a query for which it may matter. The option is `Borrowed` if the proxy
     /// has enabled it for itself, although the client has it off.
     pub(super) async fn restore_multi_statements(&mut self, payload: &[u8]) -> io::Result<()> {
-        let is_query = self.multi_option == MultiOption::Borrowed && payload.first() == Some(&command::QUERY);
-        if is_query && may_be_multi_statement(payload) {
+        let is_query = payload.first() == Some(&command::QUERY);
+        if self.multi_option == MultiOption::Borrowed && is_query && may_be_multi_statement(payload) {
             self.give_back_multi_statements().await
         } else {
             Ok(())
@@ -391,7 +393,7 @@ impl ServerConnection {
     /// Disables multi-statements if only the proxy enabled them.
     pub(crate) async fn give_back_multi_statements(&mut self) -> io::Result<()> {
         if self.multi_option.given_back() {
-            self.packets.send(&OFF, 0).await?;
+            self.packets.send(&MULTI_STATEMENTS_OFF, 0).await?;
             self.packets.packet(PACKET_LIMIT).await?;
         }
         Ok(())
@@ -494,15 +496,17 @@ impl ServerConnection {
         loop {
             let room = if too_many { 0 } else { IMAGE_BYTES - bytes };
             let Some(payload) = self.next_if_room(room).await? else {
-                (too_many, rows) = (true, Vec::new());
+                too_many = true;
+                rows = Vec::new();
                 continue;
             };
 
             // 0xff starts an error, and 0xfe the end of the rows. A row whose first value has 16 MiB or more starts with 0xfe
             // too, so the packet's length decides.
+            let shortest_such_row = if deprecate_eof { packet::MAX_PAYLOAD } else { 9 };
             match payload.first() {
                 Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),
-                Some(0xfe) if payload.len() < if deprecate_eof { packet::MAX_PAYLOAD } else { 9 } => {
+                Some(0xfe) if payload.len() < shortest_such_row => {
                     let end = end_packet(&payload, deprecate_eof).ok_or_else(bad_row)?;
                     if deprecate_eof {
                         self.tracked.observe_reply(&payload, &end, true);
@@ -514,11 +518,12 @@ impl ServerConnection {
             }
             bytes += payload.len();
             too_many |= rows.len() >= self.row_limit || bytes > IMAGE_BYTES;
-            // Charge the rows to the memory budget. The charge covers the command's earlier results too, whose rows may still be
-            // in use.
-            self.result_bytes += if too_many { 0 } else { payload.len() + columns * BYTES_PER_VALUE };
-            too_many = too_many
-                || bytes > SMALL_RESULT && self.packets.buffered.raise_to(self.result_bytes).is_err();
+            if !too_many {
+                // Charge the rows to the memory budget. The charge covers the command's earlier results too, whose rows may still be
+                // in use.
+                self.result_bytes += payload.len() + columns * BYTES_PER_VALUE;
+                too_many = bytes > SMALL_RESULT && self.packets.buffered.raise_to(self.result_bytes).is_err();
+            }
             if too_many {
                 rows = Vec::new();
                 continue;
@@ -530,6 +535,12 @@ impl ServerConnection {
             rows.push(row.ok_or_else(bad_row)?);
         }
     }
+}
+
+/// The frames of a command. Its sequence ids start at 0.
+fn command_frames(payload: &[u8]) -> Vec<u8> {
+    let (frames, _) = packet::frames(payload, 0);
+    frames
 }
 
 /// Makes a query return its row even if the session has set `sql_select_limit` to 0.

@@ -17,7 +17,7 @@
 //! An undecided branch *hides* a row from a condition if the row's before image meets the condition, and its current version does
 //! not.
 //!
-//! A parameter `left` holds the warnings and the row count that the client's statement has left. They are saved before the first
+//! A parameter `diagnostics` holds the warnings and the row count that the client's statement has left. They are saved before the first
 //! query of the check, which would clear them. `rerun` decides whether a statement may run again after a failed check. The `None`
 //! in `lock_check(None)` is the session's xid: it has none, so every global lock counts.
 
@@ -33,7 +33,7 @@ use crate::{
 use atone_protocol::{Refusal, TxStatus};
 use atone_proxy_branch::ClientError;
 use atone_proxy_coordinator_client::CallError;
-use atone_proxy_database::Reach;
+use atone_proxy_database::{Entry, Reach};
 use atone_proxy_isolation::{
     lock_check::{CheckError, LockRequest},
     locks::{CHECK_LIMIT, Locks},
@@ -90,11 +90,11 @@ pub(crate) async fn check_statement(
     link: &mut Link,
     tx: &mut Transaction,
     entries: &[WriteEntry],
-    left: &mut PendingDiagnostics,
+    diagnostics: &mut PendingDiagnostics,
     rerun: &mut Rerun,
 ) -> Result<LockVerdict, End> {
     let wait = rerun.lock_wait(link);
-    Ok(match check(link, entries, left, wait).await {
+    Ok(match check(link, entries, diagnostics, wait).await {
         Ok(()) => LockVerdict::Passed,
         Err(CheckFailure::Lock(error)) if rerun.after_conflict(link, tx, &error, wait).await? => {
             LockVerdict::RunAgain
@@ -108,10 +108,10 @@ pub(crate) async fn check_statement(
 async fn check(
     link: &mut Link,
     entries: &[WriteEntry],
-    left: &mut PendingDiagnostics,
+    diagnostics: &mut PendingDiagnostics,
     wait: Duration,
 ) -> Result<(), CheckFailure> {
-    let Touched { locks, unclear } = keys_to_check(link, entries, left).await?;
+    let Touched { locks, unclear } = keys_to_check(link, entries, diagnostics).await?;
 
     // This is true only with a deliberate bug, in a test build (`super::planted`).
     if skips_check() {
@@ -127,22 +127,26 @@ async fn check(
 
     // Wait for the branches whose rows could not all be looked up, so that the session may have touched them. `unclear` has one
     // key of each.
-    let mut undo_ends = None;
+    let mut undo_deadline = None;
     loop {
+        let checked = link.lock_check(None).await_free(request(unclear.clone()), wait).await;
+
         // The coordinator refuses a wait for an undo, which may need the session's row locks. So the check polls for a short
         // time. If the undo finishes, it has needed nothing that the session has locked.
-        match link.lock_check(None).await_free(request(unclear.clone()), wait).await {
-            Err(CheckError::Call(error))
-                if matches!(
-                    *error,
-                    CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, .. })
-                ) && Instant::now() < *undo_ends.get_or_insert(Instant::now() + wait.min(UNDO_WAIT)) =>
-            {
-                tokio::time::sleep(UNDO_POLL).await;
-            }
-            checked => return checked.map_err(CheckFailure::Lock),
+        if checked.as_ref().is_err_and(is_held_by_undo)
+            && Instant::now() < *undo_deadline.get_or_insert(Instant::now() + wait.min(UNDO_WAIT))
+        {
+            tokio::time::sleep(UNDO_POLL).await;
+            continue;
         }
+        return checked.map_err(CheckFailure::Lock);
     }
+}
+
+/// Whether a check was refused because the holder of a global lock is rolling back.
+fn is_held_by_undo(error: &CheckError) -> bool {
+    let CheckError::Call(error) = error else { return false };
+    matches!(**error, CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, .. }))
 }
 
 /// Waits for the branches that may have hidden rows from routines and triggers, and fails if one is undone.
@@ -165,117 +169,150 @@ async fn check_searches(link: &mut Link, entries: &[WriteEntry], wait: Duration)
 async fn keys_to_check(
     link: &mut Link,
     entries: &[WriteEntry],
-    left: &mut PendingDiagnostics,
+    diagnostics: &mut PendingDiagnostics,
 ) -> Result<Touched, CheckFailure> {
-    let (mut locks, mut unknown) = known_keys(&mut link.server, entries, left).await?;
+    let Keys { mut locks, mut unknown } = known_keys(&mut link.server, entries, diagnostics).await?;
     if locks.len() > CHECK_LIMIT {
         let tables = std::mem::take(&mut locks).tables().into_iter().map(str::to_owned).collect();
         unknown.push((Reach::only(tables), Trace::ExclusiveLocks));
     }
     match unknown.is_empty() {
         true => Ok(Touched { locks, ..Touched::default() }),
-        false => Box::pin(find_touched(link, locks, &unknown, left)).await,
+        false => Box::pin(find_touched(link, locks, &unknown, diagnostics)).await,
     }
 }
 
-/// The known keys, and the writes with unknown ones.
-type Keys = (Locks, Vec<(Reach, Trace)>);
+/// What the entries of a write set have written.
+struct Keys {
+    locks: Locks,
+    /// The writes whose keys are unknown.
+    unknown: Vec<(Reach, Trace)>,
+}
+
+/// The queries that read the rows of one entry.
+struct Lookup<'e> {
+    entry: &'e Entry,
+    query_count: usize,
+    /// The least number of rows that they must find.
+    min_rows: usize,
+    /// The rows' foreign key values count, as far as they have changed.
+    linked: bool,
+    /// The before images with which those values are compared.
+    before: &'e [Captured],
+}
 
 /// Collects the lock keys of the entries. Inserted rows, and updated ones whose unique values may have changed, are read for that
 /// on the client's connection. The session has those rows locked already.
 async fn known_keys(
     server: &mut ServerConnection,
     entries: &[WriteEntry],
-    left: &mut PendingDiagnostics,
+    diagnostics: &mut PendingDiagnostics,
 ) -> Result<Keys, CheckFailure> {
     let mut wanted = LockRequest::default();
     let mut unknown = Vec::new();
     let mut queries = Vec::new();
     let mut lookups = Vec::new();
 
-    // Take the keys that are known, and build the queries for the others. For an entry that needs queries, `more` has them, or is
-    // `None` if they cannot be built. `expected` has three parts: the least number of rows that must be found, whether their
-    // foreign key values count, and their before images. `described` is `None` for a table without usable keys, which is skipped.
+    // Take the keys that are known, and build the queries for the others. `described` is `None` for a table without usable keys,
+    // which is skipped.
     for write_entry in entries {
-        let (entry, more, expected) = match write_entry {
-            WriteEntry::Unknown(reach, trace) => {
-                unknown.push((reach.clone(), *trace));
-                continue;
-            }
-            WriteEntry::Searched(..) => continue,
-            WriteEntry::Keys(locks) => {
-                wanted.locks.extend(locks);
-                continue;
-            }
+        match write_entry {
+            WriteEntry::Unknown(reach, trace) => unknown.push((reach.clone(), *trace)),
+            WriteEntry::Searched(..) => {}
+            WriteEntry::Keys(locks) => wanted.locks.extend(locks),
             WriteEntry::Rows { entry, rows, linked, again } => {
                 // Add each row's key and unique values. Its foreign key values count too if it is `linked`. For a row that is
-                // read again, that is left to the comparison below, which adds only those that have changed.
-                rows.iter().for_each(|row| wanted.row(&entry.name, row, *linked && !*again));
+                // read again, that is left to `add_keys_of_lookup`, which adds only those that have changed.
+                for row in rows {
+                    wanted.row(&entry.name, row, *linked && !*again);
+                }
                 if !*again {
                     continue;
                 }
                 let Some(table) = described(entry) else { continue };
+                let Some(reads) = mysql_images::image_of_rows(table, &mysql_images::keys_of(table, rows))
+                else {
+                    wanted.tables.whole(entry);
+                    continue;
+                };
                 let before: &[Captured] = if *linked { rows } else { &[] };
-                (
+                lookups.push(Lookup {
                     entry,
-                    mysql_images::image_of_rows(table, &mysql_images::keys_of(table, rows)),
-                    (0, *linked, before),
-                )
+                    query_count: reads.len(),
+                    min_rows: 0,
+                    linked: *linked,
+                    before,
+                });
+                queries.extend(reads);
             }
             WriteEntry::Inserted { entry, keys } => {
                 let Some(table) = described(entry) else { continue };
-                (entry, Some(mysql_images::image_of_inserts(table, keys)), (keys.len(), true, &[][..]))
+                let reads = mysql_images::image_of_inserts(table, keys);
+                lookups.push(Lookup {
+                    entry,
+                    query_count: reads.len(),
+                    min_rows: keys.len(),
+                    linked: true,
+                    before: &[],
+                });
+                queries.extend(reads);
             }
-        };
-        match more {
-            Some(more) => {
-                lookups.push((entry, more.len(), expected));
-                queries.extend(more);
-            }
-            None => wanted.tables.whole(entry),
         }
     }
 
-    // Run the queries, and add the keys of their rows. `row(…, false)` leaves out the foreign key values, and `changed` adds
-    // those that differ from the before image. A table whose rows cannot be read is checked as a whole.
-    let mut results =
-        if queries.is_empty() { Vec::new() } else { left.query(server, &queries).await? }.into_iter();
-    for (entry, count, (expected, linked, before)) in lookups {
-        let mut before: BTreeMap<&[u8], &Captured> =
-            before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
-        let mut found = 0;
-        for result in results.by_ref().take(count) {
-            let rows = match result {
-                QueryResult::Rows(rows) => rows,
-                QueryResult::Error(error) if !UNREADABLE_KEYS.contains(&error.code) => {
-                    return Err(CheckFailure::Query(error));
-                }
-                QueryResult::Error(_) | QueryResult::Ok(..) | QueryResult::TooMany => {
-                    wanted.tables.whole(entry);
-                    continue;
-                }
-            };
-            for row in rows.into_iter().filter_map(|row| mysql_images::decode(described(entry)?, row)) {
-                let was = before.remove(row.key.bytes.as_slice());
-                wanted.row(&entry.name, &row, false);
-                if linked {
-                    wanted.locks.changed(&entry.name, was, Some(&row));
-                }
-                found += 1;
-            }
-        }
-
-        // These rows were not found again, so all their old references count as changed.
-        before.values().for_each(|was| wanted.locks.references(&entry.name, was));
-        // An inserted row was not found. Its key was stored differently than given, or the row is gone.
-        if found < expected {
-            wanted.tables.whole(entry);
-        }
+    let results = if queries.is_empty() { Vec::new() } else { diagnostics.query(server, &queries).await? };
+    let mut results = results.into_iter();
+    for lookup in &lookups {
+        add_keys_of_lookup(&mut wanted, lookup, results.by_ref().take(lookup.query_count))?;
     }
     if !wanted.tables.is_empty() {
         unknown.push((Reach::Tables(wanted.tables), Trace::Changes));
     }
-    Ok((wanted.locks, unknown))
+    Ok(Keys { locks: wanted.locks, unknown })
+}
+
+/// Adds the keys of the rows in the `results` of a lookup. A table whose rows cannot be read is checked as a whole.
+fn add_keys_of_lookup(
+    wanted: &mut LockRequest,
+    lookup: &Lookup<'_>,
+    results: impl Iterator<Item = QueryResult>,
+) -> Result<(), CheckFailure> {
+    let entry = lookup.entry;
+    let mut before: BTreeMap<&[u8], &Captured> =
+        lookup.before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
+    let mut found = 0;
+    for result in results {
+        let rows = match result {
+            QueryResult::Rows(rows) => rows,
+            QueryResult::Error(error) if !UNREADABLE_KEYS.contains(&error.code) => {
+                return Err(CheckFailure::Query(error));
+            }
+            QueryResult::Error(_) | QueryResult::Ok(..) | QueryResult::TooMany => {
+                wanted.tables.whole(entry);
+                continue;
+            }
+        };
+        for row in rows.into_iter().filter_map(|row| mysql_images::decode(described(entry)?, row)) {
+            let before_image = before.remove(row.key.bytes.as_slice());
+            // Of its foreign key values, only those count that differ from the before image.
+            let with_references = false;
+            wanted.row(&entry.name, &row, with_references);
+            if lookup.linked {
+                wanted.locks.changed(&entry.name, before_image, Some(&row));
+            }
+            found += 1;
+        }
+    }
+
+    // These rows were not found again, so all their old references count as changed.
+    for before_image in before.values() {
+        wanted.locks.references(&entry.name, before_image);
+    }
+    // An inserted row was not found. Its key was stored differently than given, or the row is gone.
+    if found < lookup.min_rows {
+        wanted.tables.whole(entry);
+    }
+    Ok(())
 }
 
 /// Runs the client's XA END. No query can read keys after it, so the entries are first reduced to their keys, which XA PREPARE or

@@ -244,7 +244,10 @@ pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan
 /// rows. A column that is `redefined` must be in no key, and may only be widened.
 async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -> Result<bool, End> {
     // A change that leaves the columns alone is always additive.
-    let Extension { changes_columns: true, redefined, added_types, .. } = extension else { return Ok(true) };
+    if !extension.changes_columns {
+        return Ok(true);
+    }
+    let Extension { redefined, added_types, .. } = extension;
 
     // The undo must be able to describe the table afterwards, so each new column needs a known type. Only the type's name matters
     // here, so its character set and full type are left empty. The list has the synonyms that the catalog never shows.
@@ -259,14 +262,13 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
         return Ok(false);
     };
     // `read_table` bypasses the cache. If the catalog fails, the DDL counts as not additive, and so waits for the global locks.
-    // `created` below is the table's SHOW CREATE TABLE, which has the old column types.
     let Ok(Some(entry)) = link.mysql.read_table(&schema, &name.name).await else { return Ok(false) };
-    Ok(entry.table.as_ref().is_ok_and(|table| {
-        !table.is_keyless()
-            && redefined
-                .iter()
-                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.as_mysql().created, new))
-    }))
+    let Ok(table) = &entry.table else { return Ok(false) };
+    if table.is_keyless() {
+        return Ok(false);
+    }
+    let old_definition = &entry.as_mysql().created;
+    Ok(redefined.iter().all(|new| !table.is_in_a_key(&new.column) && widens_column(old_definition, new)))
 }
 
 /// Runs DDL whose tables are not known, once no table of the database has a global lock.
@@ -289,6 +291,11 @@ async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Option
         u32::MAX
     );
     let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(None) };
-    let names = rows.into_iter().map(|row| String::from_utf8(row.into_iter().next()??.into()).ok());
-    Ok(names.map(|name| Some(TableName { schema: Some(schema.to_owned()), name: name? })).collect())
+    let mut tables = Vec::new();
+    for row in rows {
+        let Some(name) = row.into_iter().next().flatten() else { return Ok(None) };
+        let Ok(name) = String::from_utf8(name.into()) else { return Ok(None) };
+        tables.push(TableName { schema: Some(schema.to_owned()), name });
+    }
+    Ok(Some(tables))
 }

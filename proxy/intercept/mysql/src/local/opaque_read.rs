@@ -62,11 +62,14 @@ pub(crate) async fn lock_by_table(
         return run_unparsed(link, tx, statement, false, rerun).await;
     }
 
-    // The read has no xid (`None`), may use any row of its reach, and calls no function that writes (`false`). It can be repeated
-    // unless a parameter was sent as long data, which the first run uses up.
-    let plain = Reading::new(None, RowsRead::whole(reach), false, !link.has_long_data(command));
-    let reading =
-        Reading { locks: true, nowait: statement.plan().outline().is_ok_and(Outline::is_nowait), ..plain };
+    // The read may use any row of its reach.
+    let reading = Reading {
+        locks: true,
+        // A parameter that was sent as long data is used up by the first run.
+        repeats: !link.has_long_data(command),
+        nowait: statement.plan().outline().is_ok_and(Outline::is_nowait),
+        ..Reading::new(None, RowsRead::whole(reach))
+    };
     if link.state.autocommits() {
         return checked_autocommit_read(link, tx, &reading, command, rerun).await;
     }
@@ -81,7 +84,8 @@ async fn read_and_await_holders(
     reading: &Reading,
     command: &Command,
 ) -> Result<(), End> {
-    let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, false).await?
+    let Some(HeldReply { relayed, frames: held, end }) =
+        relay_buffered(link, tx, command, BegunBy::Client).await?
     else {
         return Ok(());
     };
@@ -118,7 +122,8 @@ pub(crate) async fn checked_autocommit_read(
     if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
         return link.send_reply(&error.payload).await.map(answered);
     }
-    let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, true).await?
+    let Some(HeldReply { relayed, frames: held, end }) =
+        relay_buffered(link, tx, command, BegunBy::Proxy).await?
     else {
         return Ok(Attempt::Answered);
     };
@@ -158,16 +163,23 @@ pub(crate) async fn checked_autocommit_read(
     stop_checked(link, tx, failure, true).await.map(answered)
 }
 
-/// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error. `ours`
-/// says that the proxy has begun the transaction, which the status flags must hide.
+/// Who has begun the transaction in which a read runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BegunBy {
+    Client,
+    /// The status flags must hide the transaction from the client.
+    Proxy,
+}
+
+/// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error.
 async fn relay_buffered(
     link: &mut Link,
     tx: &mut Transaction,
     command: &Command,
-    ours: bool,
+    begun_by: BegunBy,
 ) -> Result<Option<HeldReply>, End> {
     link.client.hold_up_to(BUFFER_LIMIT);
-    let run = link.relay_but_end(command, ours).await;
+    let run = link.relay_but_end(command, begun_by == BegunBy::Proxy).await;
     let held = link.client.release_whole();
     let (relayed, end) = run?;
 
@@ -211,7 +223,9 @@ pub(crate) async fn end_read(
         tx.writes.clear();
         return Ok(link.client.send(&error::payload(&failure.for_whole_transaction()), end.sequence).await?);
     }
-    relayed.outcome.error.into_iter().for_each(|code| link.state.statement_failed(code));
+    if let Some(code) = relayed.outcome.error {
+        link.state.statement_failed(code);
+    }
 
     // For `session_track_transaction_info`: the client has now read by itself, so that flag is no longer hidden as the proxy's.
     link.server.tracked.read();
@@ -229,8 +243,8 @@ pub(crate) async fn run_unanalysed(
         return lock_by_table(link, tx, statement, rerun).await;
     }
     // The EXECUTE of a plain read writes nothing, so its transaction has nothing to check at its commit.
-    if let Some(executed) =
-        executed_sql(link, statement.plan()).filter(|executed| executed.plan.is_plain_read())
+    if let Some(executed) = executed_sql(link, statement.plan())
+        && executed.plan.is_plain_read()
         && side_effect(link, &executed).await? == SideEffect::Nothing
     {
         return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);

@@ -240,7 +240,8 @@ impl Look<'_> {
         let by_any_key = table.uniques.iter().chain([&table.key]).map(|key| (Trace::AnyLocks, key));
         let probes = by_any_key.chain([(Trace::ExclusiveLocks, &table.key)]);
         for (finds, index) in probes.filter(|(finds, _)| *finds <= trace) {
-            let (queries, tried) = touched::lockable(table, index, &committed, finds == Trace::AnyLocks);
+            let touched::LockAttempt { queries, tried } =
+                touched::lockable(table, index, &committed, finds == Trace::AnyLocks);
             let free = self.read(Visibility::Committed, &queries).await?;
             let free: HashSet<_> = free.iter().map(|row| &row.key.bytes).collect();
             for row in tried.into_iter().filter(|row| !free.contains(&row.key.bytes)) {

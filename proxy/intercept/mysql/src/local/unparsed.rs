@@ -17,8 +17,8 @@
 //!
 //! A `Behavior` also says whether the statement claims rows or skips duplicates.
 //!
-//! `Rerun` says whether a run can be taken back, and `Attempt::Repeat` asks the caller for the next run. `hold_up_to` and `held`
-//! have nothing to do with a hold on rows: they concern the buffered reply.
+//! `Rerun` says whether a run can be taken back, and `Attempt::Repeat` asks the caller for the next run. `hold_up_to` has
+//! nothing to do with a hold on rows: it concerns the buffered reply.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -60,6 +60,9 @@ use std::sync::Arc;
 
 /// Where an ERR payload has its SQLSTATE.
 const SQLSTATE: std::ops::Range<usize> = 4..9;
+/// The first byte of an OK payload, and that of an ERR payload.
+const OK: u8 = 0;
+const ERR: u8 = 0xff;
 /// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
 const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
 
@@ -103,7 +106,8 @@ pub(crate) async fn run_oversized(
     statement: &Statement,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
-    let attempt = run_reaching(link, tx, Reach::Everything, None, statement, false, rerun).await?;
+    let is_write = false;
+    let attempt = run_reaching(link, tx, Reach::Everything, None, statement, is_write, rerun).await?;
     // It may have been DDL.
     link.mysql.catalog.forget();
     Ok(attempt)
@@ -119,21 +123,16 @@ pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, 
 
     // `may_lock` is a quick test with false positives, and `is_surely_free` rules some of them out. The lock may also be in a
     // view or function.
-    Ok(plan.may_lock() && !plan.is_surely_free() || side_effect(link, &sql).await? == SideEffect::Locks)
+    let has_locking_clause = plan.may_lock() && !plan.is_surely_free();
+    Ok(has_locking_clause || side_effect(link, &sql).await? == SideEffect::Locks)
 }
 
 /// Whether a statement has SKIP LOCKED, itself or in what it reaches. Its parameters and its own searches do not matter for that,
 /// so both are left out.
 pub(crate) async fn skips_locked(link: &Link, sql: &Sql) -> bool {
-    Box::pin(Behavior::of(
-        link,
-        link.settings.current().map(Arc::as_ref),
-        sql,
-        Vec::new(),
-        OwnSearches::Awaited,
-    ))
-    .await
-    .is_ok_and(|behavior| behavior.skips.is_some())
+    let settings = link.settings.current().map(Arc::as_ref);
+    let behavior = Box::pin(Behavior::of(link, settings, sql, Vec::new(), OwnSearches::Awaited)).await;
+    behavior.is_ok_and(|behavior| behavior.skips.is_some())
 }
 
 /// One run of a statement whose `reach` was computed from settings that may be only `predicted`.
@@ -153,8 +152,8 @@ async fn run_reaching(
     // Anything but a single read or write, or the EXECUTE of one (`stays_within`), may set savepoints or prepare statements where
     // the proxy cannot see it. So forget what is known of those.
     let executes = plan.starts_with(&["EXECUTE"]);
-    let unclear = plan.may_be_multi_statement() || !stays_within(link, plan);
-    if unclear {
+    let may_change_session_unseen = plan.may_be_multi_statement() || !stays_within(link, plan);
+    if may_change_session_unseen {
         tx.writes.forget_savepoints();
         invalidate_prepared(link, plan, &reach);
     }
@@ -168,9 +167,8 @@ async fn run_reaching(
         return run_under_table_locks(link, tx, &reach, command).await.map(answered);
     }
     // It may commit the earlier writes with a statement that the proxy does not see.
-    if (plan.may_be_multi_statement() || executes && unclear)
-        && let Check::Failed(failure) = check_so_far(link, tx).await?
-    {
+    let may_commit_unseen = plan.may_be_multi_statement() || (executes && may_change_session_unseen);
+    if may_commit_unseen && let Check::Failed(failure) = check_so_far(link, tx).await? {
         return link.fail(&failure).await.map(answered);
     }
     if reach.is_nothing() {
@@ -184,18 +182,21 @@ async fn run_reaching(
 
     // `tx.miss_check` is the pending check for rows that were hidden from the statement's own condition. If it is set, the
     // statement's plan has already waited for those rows. Otherwise that condition counts as a search too.
-    let own_rows = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
-    let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await {
+    let own_searches = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
+    let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_searches)).await
+    {
         Ok(behavior) => behavior,
         // Without its searches, no later check would notice a row that it misses.
         Err(error) => return link.fail(&ClientError::backend(&error)).await.map(answered),
     };
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
-    let is_checked_at_once = (behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await)
-        && !may_load(plan.text());
+    let client_may_act_on_rows =
+        behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await;
+    let is_checked_at_once = client_may_act_on_rows && !may_load(plan.text());
 
-    // Tell `rerun` how a run can be taken back. The last argument says that the local transaction has written before.
-    behavior.set_up(rerun, link, command, !tx.writes.is_clear()).await?;
+    // Tell `rerun` how a run can be taken back.
+    let has_written = !tx.writes.is_clear();
+    behavior.set_up(rerun, link, command, has_written).await?;
     let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
     if !run.behavior.searches.is_empty() && (run.reach != Reach::Everything || may_search_anywhere(plan)) {
         let reserved =
@@ -203,9 +204,9 @@ async fn run_reaching(
         let Some(searched) = Box::pin(reserved).await? else { return Ok(Attempt::Answered) };
         run.searched = searched;
     }
-    run.searched.extend(
-        tx.miss_check.take().map(|(check, literals)| WriteEntry::Searched(Box::new(check), literals)),
-    );
+    if let Some((check, literals)) = tx.miss_check.take() {
+        run.searched.push(WriteEntry::Searched(Box::new(check), literals));
+    }
 
     // With SKIP LOCKED, keep it from the undecided rows. `None` says that it has no xid, so it skips those of all global
     // transactions. A write that changes all rows that it locks can exclude them in its text. That is done only under settings
@@ -321,24 +322,25 @@ impl Run<'_> {
         }
         let (run, _) =
             Hold::run_while_held(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
-        let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
+        let buffered = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         run?;
-        let first = held.as_ref().ok().and_then(|held| held.get(HEADER..)).unwrap_or_default();
-        // `first` begins with the payload of the buffered reply's first packet. The statement gets entries even if it has failed,
-        // because a procedure may have written before the error.
-        let mut entries = self.entries(link, tx, first).await;
+        let first_payload =
+            buffered.as_ref().ok().and_then(|buffered| buffered.get(HEADER..)).unwrap_or_default();
+        // The statement gets entries even if it has failed, because a procedure may have written before the error.
+        let mut entries = self.entries(link, tx, first_payload).await;
 
         // The error number is 0 if there is none. A claim that was a deadlock victim, perhaps of an undo, runs again if
         // `after_miss` can take it back.
-        let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
-        if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
+        let error_code =
+            if let [ERR, low, high, ..] = first_payload { u16::from_le_bytes([*low, *high]) } else { 0 };
+        if error_code == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
             return Ok(Attempt::Repeat);
         }
 
         // A duplicate key or a missing parent may rest on an undecided change.
         let mut failure =
-            held.as_ref().err().map(|overflow| ClientError::result_too_large(*overflow, Some(SETTING)));
-        let last = held.as_ref().map_or(&[][..], |held| last_payload(held));
+            buffered.as_ref().err().map(|overflow| ClientError::result_too_large(*overflow, Some(SETTING)));
+        let last = buffered.as_ref().map_or(&[][..], |buffered| last_payload(buffered));
         match Box::pin(check_key_error_within(link, tx, &self.reach, last, rerun)).await? {
             AfterRun::Stands => {}
             AfterRun::RunAgain => return Ok(Attempt::Repeat),
@@ -347,16 +349,17 @@ impl Run<'_> {
 
         // Check its rows now if the client may act on the reply. An empty entry then only records that the transaction has
         // written.
-        if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error) && failure.is_none() {
-            let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
+        if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error_code) && failure.is_none() {
+            let ok = OkPacket::read(first_payload).filter(|_| first_payload.first() == Some(&OK));
 
-            // The check's queries would overwrite the statement's warnings and ROW_COUNT(), so `left` saves them for the client.
-            let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
-            match check_statement(link, tx, &entries, &mut left, rerun).await? {
+            // The check's queries would overwrite the statement's warnings and ROW_COUNT(), so those are saved for the client.
+            let mut diagnostics =
+                PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
+            match check_statement(link, tx, &entries, &mut diagnostics, rerun).await? {
                 LockVerdict::Passed => {
-                    link.diagnostics.statement_left(left.known());
+                    link.diagnostics.statement_left(diagnostics.known());
                     let has_written = !is_locking_read(link, &self.statement.sql).await?;
-                    entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
+                    entries = if has_written { vec![WriteEntry::Keys(Locks::default())] } else { Vec::new() };
                 }
                 LockVerdict::RunAgain => return Ok(Attempt::Repeat),
                 LockVerdict::RollBack(refusal) => failure = Some(refusal),
@@ -365,7 +368,7 @@ impl Run<'_> {
         tx.writes.add(entries);
         match failure {
             Some(failure) => fail_all(link, tx, failure).await?,
-            None => link.client.write(&held.unwrap_or_default()).await?,
+            None => link.client.write(&buffered.unwrap_or_default()).await?,
         }
         Ok(Attempt::Answered)
     }
@@ -383,21 +386,20 @@ impl Run<'_> {
         let plan = self.statement.plan();
         let reads_settings = self.reads_settings(link);
 
-        // `one` says that the text starts as a single write, which has written nothing if it fails. `more` says that it may be a
-        // multi-statement, which has still written if it fails midway.
-        let one = plan.is_write() || plan.starts_with(&["LOAD", "WITH"]);
-        let more = link.server.multi_statements() && plan.may_be_multi_statement();
+        // A single write has written nothing if it fails. A multi-statement has still written if it fails midway.
+        let starts_as_write = plan.is_write() || plan.starts_with(&["LOAD", "WITH"]);
+        let may_be_multi_statement = link.server.multi_statements() && plan.may_be_multi_statement();
         // No result is sent before all statements are committed. LOAD DATA requests a file midway, so the results before it
         // cannot be buffered.
-        let buffers = (more || self.is_checked_at_once) && !may_load(plan.text());
+        let buffers = (may_be_multi_statement || self.is_checked_at_once) && !may_load(plan.text());
         if buffers {
-            link.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
+            link.client.hold_up_to(if may_be_multi_statement { usize::MAX } else { BUFFER_LIMIT });
         }
         let (run, _) = Hold::run_while_held(hold, run_in_transaction(link, sent, reads_settings)).await;
-        let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
+        let buffered = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         let RunInTransaction { relayed, end, has_autocommitted } = run?;
-        let held = match held {
-            Ok(held) => held,
+        let buffered = match buffered {
+            Ok(buffered) => buffered,
             Err(overflow) => {
                 let failure = ClientError::result_too_large(overflow, Some(SETTING));
                 return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
@@ -405,7 +407,8 @@ impl Run<'_> {
         };
 
         // It cannot run again once the client has a part of the reply.
-        if !buffers && (relayed.rows > 0 || end.sequence != link.state.reply_sequence()) {
+        let has_several_packets = relayed.rows > 0 || end.sequence != link.state.reply_sequence();
+        if !buffers && has_several_packets {
             rerun.stop();
         }
         if relayed.outcome.error == Some(DEADLOCK) && self.behavior.is_claim && rerun.after_miss(link).await?
@@ -420,7 +423,7 @@ impl Run<'_> {
             AfterRun::Failed(error) => {
                 // The error either replaces the buffered reply or ends the rows already sent.
                 tx.abandon_writes(link).await?;
-                let sequence = if held.is_empty() { end.sequence } else { link.state.reply_sequence() };
+                let sequence = if buffered.is_empty() { end.sequence } else { link.state.reply_sequence() };
                 link.client.send(&error::payload(&ClientError::miss(None, &error)), sequence).await?;
                 return Ok(Attempt::Answered);
             }
@@ -429,17 +432,19 @@ impl Run<'_> {
         link.note_counts(command, failed);
         // A single write that has failed needs no check. The exception is an error that may have its cause in an undecided row,
         // such as a failed conversion, which is checked like a result.
-        let is_unconcerned =
-            failed && one && !more && !end.payload.get(SQLSTATE).is_some_and(may_depend_on_rows);
+        let needs_no_check = failed
+            && starts_as_write
+            && !may_be_multi_statement
+            && !end.payload.get(SQLSTATE).is_some_and(may_depend_on_rows);
 
         // `has_autocommitted` says that the proxy's BEGIN was killed, so the statement has committed by itself, and a check would
         // come too late.
-        let written = if has_autocommitted || is_unconcerned {
+        let written = if has_autocommitted || needs_no_check {
             Vec::new()
         } else {
             self.entries(link, tx, &end.payload).await
         };
-        finish_or_repeat(link, tx, &written, held, &end, failed, rerun).await
+        finish_or_repeat(link, tx, &written, buffered, &end, failed, rerun).await
     }
 }
 
@@ -461,6 +466,6 @@ async fn run_under_table_locks(
 
 /// Whether the statement may be a LOAD statement. A version comment's number may directly precede the word.
 fn may_load(text: &[u8]) -> bool {
-    let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
-    places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))
+    let is_word_byte = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
+    places(text, b"LOAD").any(|at| !is_word_byte(text[..at].last()) && !is_word_byte(text.get(at + 4)))
 }

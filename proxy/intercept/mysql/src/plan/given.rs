@@ -75,13 +75,23 @@ pub(crate) struct GivenValues {
     pub(crate) locked_statement: Option<String>,
     /// The literals that ON DUPLICATE KEY UPDATE assigns to columns of the primary key, by the column's index.
     assigned_key: BTreeMap<usize, String>,
-    /// The values that are written into the statement: the row, the index into `columns`, and the place.
-    pinned: Vec<(usize, usize, Place)>,
+    /// The values that are written into the statement.
+    pinned: Vec<Pinned>,
     /// The columns that pinning adds to the INSERT's column list, because a default of theirs is pinned.
     added: Vec<String>,
     /// The values whose form must prove what is stored, each with its column. It is used only while the plan is built, and then
     /// moves to [`GivenPlan::to_prove`].
     to_prove: Vec<(usize, String)>,
+}
+
+/// An evaluated value that is written into the statement.
+#[derive(Debug, Clone)]
+struct Pinned {
+    /// The index of its row in the INSERT.
+    row: usize,
+    /// Its index in [`GivenValues::columns`].
+    position: usize,
+    place: Place,
 }
 
 /// The plan from which each run gets its [`GivenValues`]. It is built once for a statement and its tables' definitions, and has
@@ -133,6 +143,13 @@ impl GivenPlan {
 /// that is yet to be generated.
 pub(crate) type RowLiterals = Vec<Option<String>>;
 
+/// Whether a value that would differ in a second evaluation may be written into the statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pinning {
+    Allowed,
+    Forbidden,
+}
+
 /// What the statement gives to one column.
 #[derive(Default)]
 struct Column {
@@ -160,6 +177,7 @@ impl<C: Catalog> Planner<'_, C> {
     ) -> Result<GivenPlan, NoPlan> {
         let write = text.write;
         let mode = self.settings.mode;
+        let has_for_share_of = !self.catalog.is_mariadb();
         let mut given = self.unique_values(table, text)?;
 
         // Make the queries lock what they read, and find out how reliably they predict the INSERT. `source` is the query of an
@@ -174,8 +192,7 @@ impl<C: Catalog> Planner<'_, C> {
             given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
             drop(selection);
 
-            // The argument of `locked` says that the server has `FOR SHARE OF`, which MariaDB lacks.
-            let locked = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
+            let locked = Selection::of(query, mode).locked(has_for_share_of);
             *query = locked;
         }
 
@@ -193,21 +210,14 @@ impl<C: Catalog> Planner<'_, C> {
             // At READ COMMITTED, the INSERT's own query would lock nothing, and could not be checked afterwards. So the statement
             // is rewritten with locking clauses.
             let sql = probe::text_of(text.sql, 0..text.sql.len(), write, text.markers);
-            locked_statement =
-                Some(Fragments::of(Selection::of(&sql, mode).locked(!self.catalog.is_mariadb()), mode));
+            locked_statement = Some(Fragments::of(Selection::of(&sql, mode).locked(has_for_share_of), mode));
         }
 
         // Split the queries at their markers, so that each run can fill in its values.
         let queries = given.queries.drain(..).map(|query| Fragments::of(query, mode)).collect();
         let assigned_key = self.assigned_key(table, text);
 
-        // `is_given` says that the column is assigned the value which was to be inserted, as by `VALUES(c)`. Any other assignment
-        // to a key column gives the row a value that was not evaluated.
-        given.reassigns_keys =
-            assigned_on_conflict(text.sql, mode, write).into_iter().any(|(name, is_given)| {
-                let is_in = |key: &Key| key.parts.iter().any(|part| Some(part.column) == table.column(&name));
-                !is_given && given.keys.iter().any(is_in)
-            });
+        given.reassigns_keys = self.reassigns_any_of(&given.keys, table, text);
         let to_prove =
             given.to_prove.drain(..).map(|(column, sql)| (column, Fragments::of(sql, mode))).collect();
         Ok(GivenPlan {
@@ -219,17 +229,33 @@ impl<C: Catalog> Planner<'_, C> {
         })
     }
 
+    /// Whether ON DUPLICATE KEY UPDATE gives a column of these keys a value that is not evaluated. That is any value but the one
+    /// which was to be inserted, as by `VALUES(c)`.
+    fn reassigns_any_of(&self, keys: &[Key], table: &Table, text: &Text<'_>) -> bool {
+        let is_key_column = |name: &str| {
+            keys.iter().flat_map(|key| &key.parts).any(|part| Some(part.column) == table.column(name))
+        };
+        let assignments = assigned_on_conflict(text.sql, self.settings.mode, text.write);
+        assignments
+            .into_iter()
+            .any(|(name, gets_inserted_value)| !gets_inserted_value && is_key_column(&name))
+    }
+
     /// The primary key's columns to which ON DUPLICATE KEY UPDATE assigns something other than the new row's value, each with the
     /// value that it is assigned last.
     fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Vec<(usize, Value)> {
         let mut assigned = Vec::new();
-        for (name, given) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
-            let in_key = |column: &usize| table.key.parts.iter().any(|part| part.column == *column);
-            let Some(column) = table.column(&name).filter(|column| !given && in_key(column)) else {
+        for (name, gets_inserted_value) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
+            let Some(column) = table.column(&name) else { continue };
+            let is_key_column = table.key.parts.iter().any(|part| part.column == column);
+            if gets_inserted_value || !is_key_column {
                 continue;
-            };
-            let last = text.write.assigned.iter().rposition(|other| table.column(other) == Some(column));
-            assigned.extend(last.map(|at| (column, text.write.values[at].clone())));
+            }
+            if let Some(last) =
+                text.write.assigned.iter().rposition(|other| table.column(other) == Some(column))
+            {
+                assigned.push((column, text.write.values[last].clone()));
+            }
         }
         assigned
     }
@@ -248,59 +274,68 @@ impl<C: Catalog> Planner<'_, C> {
         let overwrites = write.conflict != Conflict::Keep;
 
         // In some unique indexes, the proxy cannot look up the row that would be overwritten.
-        if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
+        if overwrites && let Some(why) = table.conflicts_unknown() {
             return Err(refused(why));
         }
 
-        // `place` gives a column's position in the INSERT's column list, and `column` plans its evaluation.
-        let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
-        let column = |at: usize, pins: bool| self.column(table, text, &rows, at, place(at), pins);
+        let position_in_list =
+            |column: usize| names.iter().position(|name| table.column(name) == Some(column));
+        let plan_column = |column: usize, pinning: Pinning| {
+            self.plan_column(table, text, &rows, column, position_in_list(column), pinning)
+        };
         let mut keys = Vec::new();
         let mut columns = BTreeMap::new();
 
-        // `numbered` is the AUTO_INCREMENT column if the INSERT omits it. Every row then gets a new number, and can be found by
-        // it.
-        let numbered = table.auto_increment.filter(|at| place(*at).is_none());
+        // If the INSERT omits the AUTO_INCREMENT column, every row gets a new number, and can be found by it.
+        let omitted_auto_increment =
+            table.auto_increment.filter(|column| position_in_list(*column).is_none());
+        let gets_new_numbers = omitted_auto_increment.is_some();
 
-        // A table without any key (`takes_any_row`) gives no way to find a row. So a plain INSERT into it has all its columns
-        // evaluated, if their values can prove the rows' images.
-        let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
-        if is_plain && table.takes_any_row() {
-            let provable = |at: usize| {
+        // A table without any key (`takes_any_row`) gives no way to find a row. So an INSERT of mere values into it has all its
+        // columns evaluated, if their values can prove the rows' images.
+        let only_adds_values = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
+        if only_adds_values && table.takes_any_row() {
+            let provable = |column: usize| {
                 // If a column cannot be evaluated, this way fails, and the rows are read from the table instead.
-                let found = column(at, true).ok()?;
-                (proof::is_provable(table, at) && !found.has_unproved_default).then_some((at, found))
+                let planned = plan_column(column, Pinning::Allowed).ok()?;
+                let is_provable = proof::is_provable(table, column) && !planned.has_unproved_default;
+                is_provable.then_some((column, planned))
             };
-            if let Some(mut all) = (0..table.columns.len()).map(provable).collect::<Option<BTreeMap<_, _>>>()
-            {
+            let all_columns: Option<BTreeMap<_, _>> = (0..table.columns.len()).map(provable).collect();
+            if let Some(mut all_columns) = all_columns {
                 let mut to_prove = Vec::new();
-                for (at, found) in &mut all {
-                    to_prove.extend(found.given.drain(..).map(|sql| (*at, sql)));
+                for (column, planned) in &mut all_columns {
+                    to_prove.extend(planned.given.drain(..).map(|sql| (*column, sql)));
                 }
-                let given = self.evaluating(table, text, names.len(), keys, all).map_err(refused)?;
+                let given = self.evaluating(table, text, names.len(), keys, all_columns).map_err(refused)?;
                 return Ok(GivenValues { has_whole_rows: true, to_prove, ..given });
             }
         }
 
-        // Otherwise there are two cases. In a table without a primary key (`is_keyless`), evaluate each column by which rows can
-        // be searched. In any other, evaluate the columns of each unique key, which include the `computed` ones if the INSERT
-        // overwrites. That is needless if all rows get new numbers and none may conflict. `is_upsert` includes INSERT IGNORE.
-        let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
+        let computed = if overwrites { Vec::from_iter(table.computed_uniques()) } else { Vec::new() };
         if table.is_keyless() {
-            let usable = (0..table.columns.len())
-                .filter(|at| Scope::can_use(table, *at) && table.auto_increment != Some(*at));
-            columns.extend(usable.filter_map(|at| Some((at, column(at, false).ok()?))));
-        } else if numbered.is_none() || write.is_upsert() {
+            // Without a primary key, evaluate each column by which rows can be searched. One that fails only widens the search.
+            for column in 0..table.columns.len() {
+                let is_searchable = Scope::can_use(table, column) && table.auto_increment != Some(column);
+                if is_searchable && let Ok(planned) = plan_column(column, Pinning::Forbidden) {
+                    columns.insert(column, planned);
+                }
+            }
+        } else if !gets_new_numbers || write.is_upsert() {
+            // Evaluate the columns of each unique key. That is needless if all rows get new numbers and none may conflict.
+            // `is_upsert` includes INSERT IGNORE.
             let mut refusal = None;
             for key in [&table.key].into_iter().chain(&table.uniques).chain(&computed) {
                 // A key with a new number cannot conflict.
-                if key.parts.iter().any(|part| Some(part.column) == numbered) {
+                if key.parts.iter().any(|part| Some(part.column) == omitted_auto_increment) {
                     continue;
                 }
 
                 // Values are pinned only for a key that is needed: any key if it overwrites, and otherwise the primary key.
-                let pins = overwrites || *key == table.key && numbered.is_none();
-                let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
+                let is_needed = overwrites || (*key == table.key && !gets_new_numbers);
+                let pinning = if is_needed { Pinning::Allowed } else { Pinning::Forbidden };
+                let parts =
+                    key.parts.iter().map(|part| Ok((part.column, plan_column(part.column, pinning)?)));
                 match parts.collect::<Result<Vec<_>, String>>() {
                     Ok(parts) => {
                         columns.extend(parts);
@@ -312,7 +347,10 @@ impl<C: Catalog> Planner<'_, C> {
 
             // A key that cannot be evaluated is fatal if the INSERT overwrites, or if nothing else finds its rows. Another key
             // finds the new rows only if none of its values is NULL, which the count of rows shows later.
-            if let Some(why) = refusal.filter(|_| overwrites || keys.is_empty() && numbered.is_none()) {
+            let nothing_finds_rows = keys.is_empty() && !gets_new_numbers;
+            if let Some(why) = refusal
+                && (overwrites || nothing_finds_rows)
+            {
                 return Err(refused(why));
             }
         }
@@ -331,14 +369,14 @@ impl<C: Catalog> Planner<'_, C> {
     ) -> Result<GivenValues, String> {
         let mut given =
             GivenValues { keys, columns: columns.keys().copied().collect(), ..GivenValues::default() };
-        let count = columns.values().next().map_or(0, |column| column.expressions.len());
-        let all =
-            (0..count).flat_map(|row| columns.values().map(move |column| column.expressions[row].clone()));
-        let all: Vec<String> = all.collect();
+        let row_count = columns.values().next().map_or(0, |column| column.expressions.len());
+        let expressions = (0..row_count)
+            .flat_map(|row| columns.values().map(move |column| column.expressions[row].clone()));
+        let expressions: Vec<String> = expressions.collect();
 
-        // `all` has the expressions row after row. For an `INSERT … SELECT` they are selected from its query, which thus runs
+        // `expressions` has the expressions row after row. For an `INSERT … SELECT` they are selected from its query, which thus runs
         // twice. For VALUES they form select lists of their own.
-        match text.write.rows.query.as_ref().filter(|_| count > 0) {
+        match text.write.rows.query.as_ref().filter(|_| row_count > 0) {
             Some(query) => {
                 let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);
 
@@ -351,31 +389,37 @@ impl<C: Catalog> Planner<'_, C> {
                             .into(),
                     );
                 }
-                given.queries.push(probe::over_query(&sql, width, &all));
+                given.queries.push(probe::over_query(&sql, width, &expressions));
             }
             None => given.queries.extend(
-                all.chunks(VALUES_PER_QUERY).map(|list| format!("SELECT {} LIMIT 1", list.join(", "))),
+                expressions
+                    .chunks(VALUES_PER_QUERY)
+                    .map(|list| format!("SELECT {} LIMIT 1", list.join(", "))),
             ),
         }
         for (at, (index, column)) in columns.into_iter().enumerate() {
             if column.omitted && !column.pinned.is_empty() {
                 given.added.push(table.columns[index].name.clone());
             }
-            given.pinned.extend(column.pinned.into_iter().map(|(row, place)| (row, at, place)));
+            given.pinned.extend(column.pinned.into_iter().map(|(row, place)| Pinned {
+                row,
+                position: at,
+                place,
+            }));
         }
         Ok(given)
     }
 
     /// What each row gives to the table's column with the index `column`. `place` is its position in the INSERT's column list, if
-    /// it is there. `pins` allows a value to be pinned. `Err`: a value cannot be known in advance.
-    fn column(
+    /// it is there. It fails if a value cannot be known in advance.
+    fn plan_column(
         &self,
         table: &Table,
         text: &Text<'_>,
         rows: &[&Row],
         column: usize,
         place: Option<usize>,
-        pins: bool,
+        pinning: Pinning,
     ) -> Result<Column, String> {
         let write = text.write;
         let name = &table.columns[column].name;
@@ -388,7 +432,7 @@ impl<C: Catalog> Planner<'_, C> {
                 "the value of its key column {name} cannot be known in advance (give it as a literal or a parameter)"
             )
         };
-        let mut found = Column { omitted: place.is_none(), ..Column::default() };
+        let mut planned = Column { omitted: place.is_none(), ..Column::default() };
         // Each value is usually wrapped in SQL that converts it as its column would (`stored_value`). For a bulk insert, the
         // server would spend more time on that than on the rows, so there an integer literal that needs no rounding gets a
         // cheaper form (`stored_integer`). A statement with at most `MAX_VALUES` rows may have a template, whose plan must serve
@@ -398,7 +442,7 @@ impl<C: Catalog> Planner<'_, C> {
         // An `INSERT … SELECT` counts as one row without values. Its columns come from the query.
         let no_values = Row::new();
         let query_row = write.rows.query.as_ref().map(|_| &no_values);
-        for (at, row) in rows.iter().copied().chain(query_row).enumerate() {
+        for (row_index, row) in rows.iter().copied().chain(query_row).enumerate() {
             let value = place.and_then(|place| row.get(place));
             let expression = match (value, place) {
                 (None, Some(place)) if query_row.is_some() => probe::query_column(place),
@@ -413,26 +457,26 @@ impl<C: Catalog> Planner<'_, C> {
             match evaluation(&expression, self.settings.mode, write) {
                 // The row takes the column's default, or its value from the query.
                 Evaluation::Repeatable if value.is_none_or(|value| value.kind == ValueKind::Default) => {
-                    found.has_unproved_default |=
+                    planned.has_unproved_default |=
                         !proof::default_proves(table, column, default, self.settings.mode);
                 }
                 // The statement gives a value that is the same each time.
-                Evaluation::Repeatable => found.given.push(expression.clone()),
+                Evaluation::Repeatable => planned.given.push(expression.clone()),
                 // The value would differ the second time, so it is pinned: in place of the given value, or as a further column.
-                Evaluation::Volatile | Evaluation::Once if pins => {
+                Evaluation::Volatile | Evaluation::Once if pinning == Pinning::Allowed => {
                     let place = match value {
                         Some(value) => Some(Place::Given(value.span.clone())),
                         None => Place::of_omitted(write, name, row.last().map(|last| last.span.end)),
                     };
-                    found.pinned.push((at, place.ok_or_else(unknown)?));
+                    planned.pinned.push((row_index, place.ok_or_else(unknown)?));
                 }
                 Evaluation::Volatile | Evaluation::Once | Evaluation::Impossible => return Err(unknown()),
             }
             let digits = if is_bulk { probe::stored_integer(table, column, &expression) } else { None };
             let stored = digits.or_else(|| probe::stored_value(table, column, &expression));
-            found.expressions.push(stored.ok_or_else(unknown)?);
+            planned.expressions.push(stored.ok_or_else(unknown)?);
         }
-        Ok(found)
+        Ok(planned)
     }
 }
 
@@ -445,20 +489,23 @@ impl GivenValues {
     /// The primary key that this existing row has after ON DUPLICATE KEY UPDATE, as literals. `None` if that clause assigns no
     /// key column.
     pub(crate) fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
-        let kept = |column: usize| table.columns[column].kind.literal(row.row.0[column].as_deref()?);
-        let parts = table
-            .key
-            .parts
-            .iter()
-            .map(|part| self.assigned_key.get(&part.column).cloned().or_else(|| kept(part.column)));
-        (!self.assigned_key.is_empty()).then(|| parts.collect())?
+        if self.assigned_key.is_empty() {
+            return None;
+        }
+        let new_literal = |column: usize| match self.assigned_key.get(&column) {
+            Some(assigned) => Some(assigned.clone()),
+            None => table.columns[column].kind.literal(row.row.0[column].as_deref()?),
+        };
+        table.key.parts.iter().map(|part| new_literal(part.column)).collect()
     }
 
     /// Whether two evaluations gave the same rows, in any order. Pinned values do not count. With `Prediction::Current` the
     /// caller evaluates again after the INSERT, to see whether the first result still holds.
     pub(crate) fn agree(&self, first: Vec<RowLiterals>, second: Vec<RowLiterals>) -> bool {
         let comparable = |mut rows: Vec<RowLiterals>| {
-            self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);
+            for pinned in &self.pinned {
+                rows[pinned.row][pinned.position] = None;
+            }
             rows.sort();
             rows
         };
@@ -493,8 +540,14 @@ impl GivenValues {
     /// The value that a row gives to a key. `None` if it cannot conflict, because a part is NULL or yet to be generated. A
     /// computed key may have a value even if an input is NULL, so there the NULL is kept.
     pub(crate) fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
-        let null = || self.is_computed(key).then(|| "NULL".to_owned());
-        let value = |column: usize| row.get(self.columns.binary_search(&column).ok()?)?.clone().or_else(null);
+        let value = |column: usize| {
+            let position = self.columns.binary_search(&column).ok()?;
+            match row.get(position)? {
+                Some(literal) => Some(literal.clone()),
+                None if self.is_computed(key) => Some("NULL".to_owned()),
+                None => None,
+            }
+        };
         key.parts.iter().map(|part| value(part.column)).collect()
     }
 
@@ -505,10 +558,14 @@ impl GivenValues {
 
     /// The statement with the pinned values written in. None if there are none.
     pub(crate) fn rewritten(&self, plan: &RunPlan, sql: &str, rows: &[RowLiterals]) -> Option<String> {
-        let values =
-            self.pinned.iter().map(|(row, at, place)| (place, rows[*row][*at].as_deref().unwrap_or("NULL")));
-        (!self.pinned.is_empty())
-            .then(|| probe::with_values(sql, &plan.write, &plan.params, &self.added, values.collect()))
+        if self.pinned.is_empty() {
+            return None;
+        }
+        let values = self.pinned.iter().map(|pinned| {
+            let literal = rows[pinned.row][pinned.position].as_deref().unwrap_or("NULL");
+            (&pinned.place, literal)
+        });
+        Some(probe::with_values(sql, &plan.write, &plan.params, &self.added, values.collect()))
     }
 
     /// For a table without a key: the part of the table that contains the new rows. A `Scope` lists the values that some columns
@@ -526,7 +583,10 @@ impl GivenValues {
                 continue;
             }
             let values: Option<BTreeSet<&String>> = rows.iter().map(|row| row[at].as_ref()).collect();
-            values.into_iter().flatten().for_each(|value| scope.allow(*column, Some(value.clone())));
+            let Some(values) = values else { continue };
+            for value in values {
+                scope.allow(*column, Some(value.clone()));
+            }
         }
         scope
     }

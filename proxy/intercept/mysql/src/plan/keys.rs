@@ -60,9 +60,14 @@ impl Run<'_> {
 pub(crate) struct InsertedKeys {
     /// For each row, the source of each key part.
     rows: Vec<Vec<KeySource>>,
-    /// The key expressions that the server evaluates before the INSERT runs, each with the index of its column. `Fragments` is
-    /// SQL with holes for a run's values.
-    expressions: Vec<(Fragments, usize)>,
+    /// The key expressions that the server evaluates before the INSERT runs.
+    expressions: Vec<PlannedExpression>,
+}
+
+/// A [`KeyExpression`] with holes for a run's values.
+struct PlannedExpression {
+    sql: Fragments,
+    column: usize,
 }
 
 /// Where one key part of one inserted row comes from.
@@ -88,12 +93,8 @@ impl InsertedKeys {
             check_width(row.len(), names.len())?;
             let mut sources = Vec::with_capacity(places.len());
             for (part, place) in table.key.parts.iter().zip(&places) {
-                sources.push(keys.plan_part(
-                    table,
-                    part.column,
-                    text,
-                    place.and_then(|place| row.get(place)),
-                )?);
+                let value = place.and_then(|place| row.get(place));
+                sources.push(keys.plan_part(table, part.column, text, value)?);
             }
             keys.rows.push(sources);
         }
@@ -109,7 +110,7 @@ impl InsertedKeys {
         value: Option<&Value>,
     ) -> Result<KeySource, NoPlan> {
         let name = &table.columns[column].name;
-        let is_numbered = table.auto_increment == Some(column);
+        let is_auto_increment = table.auto_increment == Some(column);
         let given = match value.map(|value| (value.kind, value)) {
             Some((ValueKind::Param(_), value)) => return Ok(KeySource::Value(value.clone())),
             // The server will evaluate the expression beforehand. `check_insert_key` refuses one that does not allow that.
@@ -123,16 +124,17 @@ impl InsertedKeys {
                     let why = format!("the INSERT computes its key column {name}; give a plain value");
                     return Err(NoPlan::Table(table.full_name(), why));
                 };
-                self.expressions.push((Fragments::of(expression, text.settings.mode), column));
+                self.expressions
+                    .push(PlannedExpression { sql: Fragments::of(expression, text.settings.mode), column });
                 return Ok(KeySource::Constant(KeyGiven::Computed(self.expressions.len() - 1)));
             }
             // With NO_AUTO_VALUE_ON_ZERO, DEFAULT generates no number. The server stores 0.
-            Some((ValueKind::Default, _)) if is_numbered && text.settings.no_auto_value_on_zero => {
+            Some((ValueKind::Default, _)) if is_auto_increment && text.settings.no_auto_value_on_zero => {
                 Some(KeyValue::Number("0".into()))
             }
             // The column gets its default, which is known only if it is a literal.
             None | Some((ValueKind::Default, _)) => match table.defaults.get(column) {
-                Some(Some(ColumnDefault::Literal(default))) if !is_numbered => {
+                Some(Some(ColumnDefault::Literal(default))) if !is_auto_increment => {
                     return Ok(KeySource::Constant(KeyGiven::Literal(default.clone())));
                 }
                 _ => None,
@@ -156,8 +158,8 @@ impl InsertedKeys {
 
     /// The key expressions of one run.
     pub(crate) fn expressions(&self, table: &Table, run: &Run<'_>) -> Vec<KeyExpression> {
-        let fill = |(expression, column): &(Fragments, usize)| KeyExpression {
-            expression: expression.fill(run.values.literals()),
+        let fill = |PlannedExpression { sql, column }: &PlannedExpression| KeyExpression {
+            expression: sql.fill(run.values.literals()),
             column: *column,
             auto: table.auto_increment == Some(*column),
         };
@@ -188,7 +190,7 @@ fn key_given(
 ) -> Result<KeyGiven, NoPlan> {
     let name = &table.columns[column].name;
     let refused = |why: String| Err(NoPlan::Table(table.full_name(), why));
-    let is_numbered = table.auto_increment == Some(column);
+    let is_auto_increment = table.auto_increment == Some(column);
     let is_zero = |value: &KeyValue| match value {
         KeyValue::Number(text) | KeyValue::String { text: Some(text), .. } => is_zero(text),
         KeyValue::String { text: None, .. } => false,
@@ -202,29 +204,35 @@ fn key_given(
                 "the INSERT gives a string of zeros to its key column {name}, a YEAR; give a number"
             ))
         }
-        Some(value) if is_numbered && is_zero(&value) && !settings.no_auto_value_on_zero => {
+        Some(value) if is_auto_increment && is_zero(&value) && !settings.no_auto_value_on_zero => {
             Ok(KeyGiven::Generated)
         }
         Some(value) => Ok(KeyGiven::Literal(key_literal(name, &table.columns[column].kind, &value)?)),
-        None if is_numbered => Ok(KeyGiven::Generated),
+        None if is_auto_increment => Ok(KeyGiven::Generated),
         None => refused(format!("the INSERT gives no value for its key column {name}")),
     }
 }
 
 /// Where the condition of an UPDATE or DELETE has a value for each part of the key.
-pub(crate) struct NamedKey(Vec<Value>);
+pub(crate) struct NamedKey {
+    values: Vec<Value>,
+}
 
 impl NamedKey {
     /// `None` unless the condition gives a plain value for each of the key's columns, and the key has no prefix index.
     pub(crate) fn plan(table: &Table, write: &Write) -> Option<Self> {
-        let value_of = |part: &KeyPart| {
+        let mut values = Vec::new();
+        for part in &table.key.parts {
             let name = table.columns[part.column].name.to_lowercase();
 
             // `pinned` has the columns that the condition sets equal to a value.
             let (_, value) = write.pinned.iter().find(|(pinned, _)| pinned.to_lowercase() == name)?;
-            (part.prefix.is_none() && value.kind != ValueKind::Expression).then(|| value.clone())
-        };
-        table.key.parts.iter().map(value_of).collect::<Option<_>>().map(Self)
+            if part.prefix.is_some() || value.kind == ValueKind::Expression {
+                return None;
+            }
+            values.push(value.clone());
+        }
+        Some(Self { values })
     }
 
     /// The key literals of the only row that a run can match. This is a guard: `None` if a value may match several rows, as the
@@ -233,7 +241,7 @@ impl NamedKey {
         let literal = |(value, part): (&Value, &KeyPart)| {
             naming_literal(&table.columns[part.column].kind, table.storage(part.column), &run.plain(value)?)
         };
-        self.0.iter().zip(&table.key.parts).map(literal).collect()
+        self.values.iter().zip(&table.key.parts).map(literal).collect()
     }
 }
 
@@ -316,7 +324,8 @@ impl AssignedKey {
 
             // This part is assigned, so `Kept` means that the plan has no expression for it. It needs the run's literal.
             if change.parts[*part] == NewPart::Kept {
-                change.parts[*part] = NewPart::Literal(literal.ok_or_else(no_value)??);
+                let Some(converted) = literal else { return Err(no_value()) };
+                change.parts[*part] = NewPart::Literal(converted?);
             }
         }
         Ok(change)

@@ -67,12 +67,11 @@ impl ReadPlan {
     /// The server may convert a parameter in another way than its literal. For example, MySQL compares a YEAR column with the literal
     /// 25 as with 2025, and with the parameter 25 as with 25.
     pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
-        // `are_years_alike` says that no YEAR column can tell a parameter from its literal. Either the read has no such column,
-        // or it has neither kind of doubtful parameter. One kind is a number from 1 to 99. The other is the text `'0'`, `'00'` or
-        // `'000'`, which is the year 0000 as a parameter, and 2000 as a literal. The argument 0 starts the search at the first
-        // value.
-        let are_years_alike =
-            self.has_no_year || !values.has_short_year(query) && !values.has_zero_as_text(0);
+        // A YEAR column tells two kinds of parameter from their literals. One is a number from 1 to 99. The other is the text `'0'`,
+        // `'00'` or `'000'`, which is the year 0000 as a parameter, and 2000 as a literal.
+        let first_value = 0;
+        let has_doubtful_year = || values.has_short_year(query) || values.has_zero_as_text(first_value);
+        let are_years_alike = self.has_no_year || !has_doubtful_year();
         if are_years_alike && values.compare_as_literals(query) {
             return None;
         }
@@ -123,7 +122,9 @@ impl<C: Catalog> Planner<'_, C> {
         for locked in &locking.tables {
             match self.keyed(&locked.name).await {
                 Ok((entry, Some(keys))) => tables.push((entry, keys)),
-                Ok((entry, None)) => drop(keyless.insert(entry.name.clone())),
+                Ok((entry, None)) => {
+                    keyless.insert(entry.name.clone());
+                }
                 Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => {
                     return Err(NoReadPlan::NoTable);
                 }
@@ -137,12 +138,13 @@ impl<C: Catalog> Planner<'_, C> {
         let counts =
             locking.limit.as_ref().map_or(0..0, |limit| index_of(limit.start)..index_of(locking.clause.end));
 
-        // `Ok([_])` means that the text has a single query block, so no subquery reads a further table.
+        // With a single query block, no subquery reads a further table.
+        let has_one_block = || plan.outline().is_ok_and(|outline| matches!(outline.blocks(), Ok([_])));
         let lacks_year =
             |table: &Table| (0..table.columns.len()).all(|at| table.storage(at) != Storage::Year);
         let has_no_year = locking.single
             && locking.nested.is_none()
-            && plan.outline().is_ok_and(|outline| matches!(outline.blocks(), Ok([_])))
+            && has_one_block()
             && tables.iter().all(|(entry, _)| entry.table.as_ref().is_ok_and(lacks_year));
         let mut read = ReadPlan {
             sql,

@@ -168,6 +168,11 @@ impl Plan {
         sql.ok_or_else(|| Unsupported::new(NOT_UTF8))
     }
 
+    /// Whether the text was lexed under a mode that may not be the session's.
+    fn is_mode_guessed(&self) -> bool {
+        matches!(self.text, PlanText::Whole { is_guessed: true, .. })
+    }
+
     pub(crate) fn mode(&self) -> SqlMode {
         self.mode
     }
@@ -296,9 +301,11 @@ impl Plan {
         let find = || {
             let names_atone =
                 mentions_atone(self.text()) && carrier::in_mysql(self.text(), self.mode).names_atone;
-            let is_guessed = matches!(self.text, PlanText::Whole { is_guessed: true, .. });
-            names_atone
-                .then(|| Mentions::of(self.text(), self.mode, self.outline().ok().filter(|_| !is_guessed)))
+            if !names_atone {
+                return None;
+            }
+            let outline = self.outline().ok().filter(|_| !self.is_mode_guessed());
+            Some(Mentions::of(self.text(), self.mode, outline))
         };
         self.lazy.mentions.get_or_init(find).as_ref()
     }
@@ -389,7 +396,7 @@ impl Plan {
     /// The tables and views that its result's columns may come from. `None` if they are not all known.
     pub(crate) fn tables_read(&self) -> Option<&[TableName]> {
         let find = || {
-            if !self.calls_only_built_ins() || !self.is_write() && !self.starts_with(&["SELECT"]) {
+            if !self.calls_only_built_ins() || !(self.is_write() || self.starts_with(&["SELECT"])) {
                 return None;
             }
             let mut tables = tables_read(self.outline().ok()?)?;
@@ -487,11 +494,13 @@ impl Plan {
                 }
             };
             let only_prepares = self.starts_with(&["PREPARE"]) && !self.may_be_multi_statement();
-            may_write_from_query
-                && !only_prepares
-                && self
-                    .conditions()
-                    .map_or_else(|| may_query() || self.says(b"JOIN"), Conditions::has_sources)
+            if !may_write_from_query || only_prepares {
+                return false;
+            }
+            match self.conditions() {
+                Some(conditions) => conditions.has_sources(),
+                None => may_query() || self.says(b"JOIN"),
+            }
         })
     }
 
@@ -543,8 +552,11 @@ impl Plan {
 
     /// Whether the text is one statement, and has no version comment such as `/*!80000 … */` that only some servers would run.
     pub(crate) fn is_one_statement(&self) -> bool {
-        let is_one = || split(self.text(), self.mode).is_ok_and(|parts| parts.len() == 1);
-        self.template().is_some() || is_one() && is_unconditional(self.text(), self.mode)
+        if self.template().is_some() {
+            return true;
+        }
+        let has_one_part = split(self.text(), self.mode).is_ok_and(|parts| parts.len() == 1);
+        has_one_part && is_unconditional(self.text(), self.mode)
     }
 
     /// Whether the text is one statement, followed at most by comments and then a semicolon.
@@ -615,15 +627,16 @@ impl HasShape for Plan {
             let text = self.text();
             // Under a guessed mode, a string with a backslash may end elsewhere. What follows it may be the contents of the next
             // string, which operators must not see.
-            let is_guessed = matches!(self.text, PlanText::Whole { is_guessed: true, .. });
+            let is_guessed = self.is_mode_guessed();
             let is_doubtful =
                 |token: &Token| token.kind == TokenKind::String && token.text(text).contains(&b'\\');
 
             // So the tokens are taken up to and including the first such string.
             let mut has_ended = false;
             let certain = stream(text, self.mode).take_while(|token| {
-                let is_last = is_guessed && token.as_ref().is_ok_and(is_doubtful);
-                !std::mem::replace(&mut has_ended, is_last)
+                let is_before_end = !has_ended;
+                has_ended = is_guessed && token.as_ref().is_ok_and(is_doubtful);
+                is_before_end
             });
             Arc::new(Shape::of(text, certain))
         })

@@ -67,6 +67,15 @@ enum Origin {
     Parameter(Param),
 }
 
+impl Origin {
+    fn parameter(&self) -> Option<&Param> {
+        match self {
+            Self::Parameter(param) => Some(param),
+            Self::Number | Self::String | Self::Null => None,
+        }
+    }
+}
+
 impl Values {
     /// `params` are the parameters of a prepared statement's execution. `counts` has the indexes of the values that belong to
     /// LIMIT, which must be written as plain numbers. It fails if the number of parameters is wrong, or if a literal is not
@@ -121,7 +130,7 @@ impl Values {
         let first_count =
             write.limit.map_or(usize::MAX, |limit| write.params.partition_point(|at| *at < limit));
         let values = Self::of(sql, params, first_count..usize::MAX, settings)?;
-        if values.literals.0.len() != write.params.len() {
+        if values.literals().len() != write.params.len() {
             return Err(Unsupported::new("a statement with unbound parameters"));
         }
         Ok(values)
@@ -140,49 +149,43 @@ impl Values {
 
     /// Whether a parameter is a string with characters outside ASCII, whose bytes depend on the character set.
     pub(super) fn has_foreign_text(&self) -> bool {
-        self.origins
-            .iter()
-            .any(|origin| matches!(origin, Origin::Parameter(param) if param.is_foreign_text()))
+        self.origins.iter().filter_map(Origin::parameter).any(Param::is_foreign_text)
     }
 
-    /// The origins of the values that a query has.
-    fn origins_in(&self, query: &Fragments) -> impl Iterator<Item = &Origin> {
-        query.values().filter_map(|at| self.origins.get(at))
+    /// The client's parameters among the values that a query has.
+    fn parameters_in(&self, query: &Fragments) -> impl Iterator<Item = &Param> {
+        query.values().filter_map(|at| self.origins.get(at)?.parameter())
     }
 
     /// Whether the server compares each value of a query as it compares the value's literal.
     pub(super) fn compare_as_literals(&self, query: &Fragments) -> bool {
-        let mut origins = self.origins_in(query);
-        origins.all(|origin| !matches!(origin, Origin::Parameter(param) if !param.compares_as_its_literal()))
+        self.parameters_in(query).all(Param::compares_as_its_literal)
     }
 
     /// Whether one of the values from the index `first` on is a string parameter of one to three zeros. MySQL takes that for the
     /// year 0000, and its literal for 2000.
     pub(super) fn has_zero_as_text(&self, first: usize) -> bool {
         let is_zero = |text: &[u8]| (1..4).contains(&text.len()) && text.iter().all(|digit| *digit == b'0');
-        let mut origins = self.origins.iter().skip(first);
-        origins.any(|origin| matches!(origin, Origin::Parameter(Param::Text(text) | Param::Blob(text)) if is_zero(text)))
+        let mut parameters = self.origins.iter().skip(first).filter_map(Origin::parameter);
+        parameters.any(|param| matches!(param, Param::Text(text) | Param::Blob(text) if is_zero(text)))
     }
 
     /// Whether a parameter of a query is a number from 1 to 99, or its text. A YEAR column may take such a value for a year of
     /// two digits.
     pub(super) fn has_short_year(&self, query: &Fragments) -> bool {
-        let number = |origin: &Origin| match origin {
-            Origin::Parameter(Param::Number(digits)) => digits.parse().ok(),
-            Origin::Parameter(Param::Double(number)) => Some(*number),
-            Origin::Parameter(Param::Text(text) | Param::Blob(text)) => {
-                str::from_utf8(text).ok()?.trim().parse().ok()
-            }
+        let number = |param: &Param| match param {
+            Param::Number(digits) => digits.parse().ok(),
+            Param::Double(number) => Some(*number),
+            Param::Text(text) | Param::Blob(text) => str::from_utf8(text).ok()?.trim().parse().ok(),
             _ => None,
         };
-        self.origins_in(query).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)
+        self.parameters_in(query).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)
     }
 
     /// Whether a parameter of a query is a text that ends like a time with a zone, such as `+05:45`.
     pub(super) fn has_zone(&self, query: &Fragments) -> bool {
-        self.origins_in(query).any(|origin| {
-            matches!(origin, Origin::Parameter(Param::Text(text)) if matches!(text[..], [.., b'+' | b'-', _, _, b':', _, _]))
-        })
+        let ends_with_zone = |text: &[u8]| matches!(text, [.., b'+' | b'-', _, _, b':', _, _]);
+        self.parameters_in(query).any(|param| matches!(param, Param::Text(text) if ends_with_zone(text)))
     }
 
     /// Turns a query into a statement to prepare, with markers for the client's parameters and literals for all other values. The
@@ -190,13 +193,18 @@ impl Values {
     pub(super) fn prepared(&self, query: &Fragments, counts: Range<usize>) -> Option<PreparedQuery> {
         // `filling` has the text for each value of the statement. `parameter_of` has the index of the client's parameter for each
         // value that becomes a `?`.
-        let mut filling = self.literals.0.to_vec();
+        let mut filling = self.literals().to_vec();
         let mut parameter_of = vec![None; filling.len()];
-        let parameters =
-            self.origins.iter().enumerate().filter(|(_, origin)| matches!(origin, Origin::Parameter(_)));
-        for (parameter, (at, _)) in parameters.enumerate().filter(|(_, (at, _))| !counts.contains(at)) {
-            filling[at] = "?".into();
-            parameter_of[at] = Some(parameter);
+        let mut next_parameter = 0;
+        for (at, origin) in self.origins.iter().enumerate() {
+            if origin.parameter().is_none() {
+                continue;
+            }
+            if !counts.contains(&at) {
+                filling[at] = "?".into();
+                parameter_of[at] = Some(next_parameter);
+            }
+            next_parameter += 1;
         }
         let parameters = Vec::from_iter(query.values().filter_map(|at| *parameter_of.get(at)?));
         (!parameters.is_empty()).then(|| PreparedQuery { text: query.fill(&filling), parameters })
@@ -220,8 +228,8 @@ impl Values {
     pub(crate) fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
         let ValueKind::Param(at) = value.kind else { return constant_key_value(sql, value) };
         match self.origins.get(at)? {
-            Origin::Number => Some(KeyValue::Number(self.literals.0[at].as_str().to_owned())),
-            Origin::String => Some(string_value(&self.literals.0[at])),
+            Origin::Number => Some(KeyValue::Number(self.literals()[at].as_str().to_owned())),
+            Origin::String => Some(string_value(&self.literals()[at])),
             Origin::Null => None,
             Origin::Parameter(param) => param.key_value(charset),
         }

@@ -46,7 +46,7 @@ use atone_undo_log::images::{
     mysql as mysql_images,
     mysql::{Fragments, numbered_markers},
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The most keys kept for one local write. With more rows its keys count as unknown.
 pub(crate) const MAX_LOCAL_KEYS: usize = 10_000;
@@ -158,7 +158,7 @@ impl Planner<'_> {
 
             // An INSERT gives all its keys only if it is direct and the server generates none of them.
             let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
-            firing.may_omit_key = may_prepare || write.verb == Verb::Insert && !gives_keys;
+            firing.may_omit_key = may_prepare || (write.verb == Verb::Insert && !gives_keys);
             if self.scope == Scope::Local {
                 // A local write has no undo, and its keys are taken from its text.
                 firing = Firing {
@@ -238,13 +238,12 @@ impl<C: Catalog> Planner<'_, C> {
         let write = plan.write()?.clone();
         let is_local = variant == Variant::Local;
 
-        // A write is *plain* if it has no join, no INSERT … SELECT (`rows.query`), no IGNORE and no upsert.
-        let is_plain =
-            write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
+        let is_insert_select = write.rows.query.is_some();
+        let is_simple = write.join.is_none() && !is_insert_select && !write.ignore && !write.is_upsert();
 
         // A local write is planned only if its keys can be read in its own round trip. A system variable such as
         // `@@warning_count` would see the effect of the proxy's queries. Without a plan, the write is checked by table instead.
-        if is_local && (!is_plain || !write.stable || sql.contains("@@")) {
+        if is_local && (!is_simple || !write.stable || sql.contains("@@")) {
             return Err(unknown_keys());
         }
 
@@ -260,16 +259,15 @@ impl<C: Catalog> Planner<'_, C> {
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
         let is_direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
 
-        // `takes_any_row` says that the table has no key of any kind. No global lock can concern a new row of such a table.
-        if is_local
-            && write.verb == Verb::Insert
-            && !write.has_query
-            && table.takes_any_row()
-            && entry.triggers.is_empty()
-        {
-            return Err(NoPlan::NeedsNoCheck);
-        } else if is_local && !is_direct {
-            return Err(unknown_keys());
+        if is_local {
+            // `takes_any_row` says that the table has no key of any kind. No global lock can concern a new row of such a table.
+            let inserts_only_values = write.verb == Verb::Insert && !write.has_query;
+            if inserts_only_values && table.takes_any_row() && entry.triggers.is_empty() {
+                return Err(NoPlan::NeedsNoCheck);
+            }
+            if !is_direct {
+                return Err(unknown_keys());
+            }
         }
 
         // Choose how its rows are found.
@@ -277,16 +275,15 @@ impl<C: Catalog> Planner<'_, C> {
             Verb::Insert if is_local => WrittenRows::Inserted(InsertedKeys::plan(table, &text)?),
             Verb::Insert => {
                 // An INSERT's rows are read by their keys if it can give those. Otherwise they are found by comparison.
-                let may_give_keys = is_direct && is_plain && variant != Variant::Compared;
-                match may_give_keys.then(|| InsertedKeys::plan(table, &text)) {
-                    Some(Ok(keys)) => WrittenRows::Inserted(keys),
-                    Some(Err(_)) | None => {
-                        WrittenRows::Given(self.given(table, &text, targets[0].effect.clone(), level).await?)
-                    }
+                let may_give_keys = is_direct && is_simple && variant != Variant::Compared;
+                if may_give_keys && let Ok(keys) = InsertedKeys::plan(table, &text) {
+                    WrittenRows::Inserted(keys)
+                } else {
+                    WrittenRows::Given(self.given(table, &text, targets[0].effect.clone(), level).await?)
                 }
             }
             Verb::Update | Verb::Delete => {
-                WrittenRows::Matched(self.matched(&text, targets, is_direct, level).await?)
+                WrittenRows::Matched(self.plan_matched_rows(&text, targets, is_direct, level).await?)
             }
         };
         let is_compared = matches!(
@@ -305,7 +302,7 @@ impl<C: Catalog> Planner<'_, C> {
     }
 
     /// Plans the image query of an UPDATE or DELETE.
-    async fn matched(
+    async fn plan_matched_rows(
         &self,
         text: &Text<'_>,
         targets: Vec<Target>,
@@ -316,7 +313,7 @@ impl<C: Catalog> Planner<'_, C> {
         let table = protectable(&targets[0].entry)?;
 
         // Only MySQL has `FOR SHARE OF`, which names the tables to lock.
-        let by_table = !self.catalog.is_mariadb();
+        let has_for_share_of = !self.catalog.is_mariadb();
 
         // Build the query from the write's own tables and condition.
         let mut assigned_key = None;
@@ -324,7 +321,7 @@ impl<C: Catalog> Planner<'_, C> {
             let sources = targets
                 .iter()
                 .filter_map(|target| Some((target.source.as_ref()?, target.entry.table.as_ref().ok()?)));
-            mysql_images::keys_of_join(sql, write, markers, &Vec::from_iter(sources), by_table)
+            mysql_images::keys_of_join(sql, write, markers, &Vec::from_iter(sources), has_for_share_of)
         } else {
             assigned_key = AssignedKey::plan(table, text)?;
 
@@ -341,9 +338,8 @@ impl<C: Catalog> Planner<'_, C> {
         let mut prediction = Prediction::Locked;
         let mut keep_variables = None;
 
-        // Only a join or a subquery in the condition may read further rows. `has_query` also holds for a subquery after SET, but
-        // only one in the condition makes the write unstable.
-        if write.join.is_some() || write.has_query && !write.stable && !reads_snapshot {
+        // Only a join or a subquery in the condition may read further rows.
+        if write.join.is_some() || (may_have_subquery_in_condition(write) && !reads_snapshot) {
             let query = Selection::of(&image, settings.mode);
             prediction = self.prediction(&query, level).await?;
 
@@ -353,7 +349,7 @@ impl<C: Catalog> Planner<'_, C> {
                 refuse_unrepeatable(&query)?;
                 keep_variables = keeping_variables(&query);
             }
-            let locked = query.locked(by_table);
+            let locked = query.locked(has_for_share_of);
             drop(query);
             image = locked;
         }
@@ -367,26 +363,13 @@ impl<C: Catalog> Planner<'_, C> {
 
     /// The tables that the statement writes, at least one.
     async fn targets(&self, text: &Text<'_>) -> Result<Vec<Target>, NoPlan> {
-        let Text { sql, write, .. } = *text;
+        let write = text.write;
         let deletes = write.verb == Verb::Delete || write.conflict == Conflict::Replace;
         // A write without a join has one target.
         let Some(join) = &write.join else {
             let entry = self.written_entry(&write.table).await?;
             protectable(&entry)?;
-
-            // Collect the columns that may change in an existing row: for an INSERT those after ON DUPLICATE KEY UPDATE. An
-            // assignment such as `id = id` changes nothing.
-            let columns = match write.verb {
-                Verb::Insert => {
-                    assigned_on_conflict(sql, self.settings.mode, write).into_iter().map(|a| a.0).collect()
-                }
-                Verb::Update | Verb::Delete => {
-                    let assigned = write.assigned.iter().enumerate();
-                    let changed =
-                        assigned.filter(|(at, _)| !assigns_itself(sql, self.settings.mode, write, *at));
-                    changed.map(|(_, column)| column.to_lowercase()).collect()
-                }
-            };
+            let columns = self.changed_columns(text);
             return Ok(vec![Target { entry, source: None, effect: RowEffect { deletes, columns } }]);
         };
 
@@ -397,36 +380,40 @@ impl<C: Catalog> Planner<'_, C> {
             );
         }
 
-        // In a join, a table is a target if the statement deletes from it or assigns one of its columns. `placed` marks the
-        // assignments whose table is found. `own` has the indexes of those that may belong to this table. The table is `certain`
-        // to be a target if it is deleted from, or if a column is qualified with its alias.
+        // In a join, a table is a target if the statement deletes from it or assigns one of its columns.
         let mut targets = Vec::new();
-        let mut placed = vec![false; write.assigned.len()];
+        let mut has_table = vec![false; write.assigned.len()];
         for source in &join.sources {
-            let named = |name: &String| name.to_lowercase() == source.alias.to_lowercase();
-            let own = |at: &usize| write.qualifiers[*at].as_ref().is_none_or(named);
-            let mut own: Vec<usize> = (0..write.assigned.len()).filter(own).collect();
-            if own.is_empty() && !join.deleted.iter().any(named) {
+            let is_its_alias = |name: &String| name.to_lowercase() == source.alias.to_lowercase();
+            let is_qualified = |assignment: &usize| write.qualifiers[*assignment].is_some();
+
+            // Start with the assignments that are qualified with this table's alias, or not at all.
+            let may_be_its_own =
+                |assignment: &usize| write.qualifiers[*assignment].as_ref().is_none_or(is_its_alias);
+            let mut assignments: Vec<usize> = (0..write.assigned.len()).filter(may_be_its_own).collect();
+            if assignments.is_empty() && !join.deleted.iter().any(is_its_alias) {
                 continue;
             }
-            let certain = deletes || own.iter().any(|at| write.qualifiers[*at].is_some());
+            let is_certainly_target = deletes || assignments.iter().any(is_qualified);
             let entry = match self.written_entry(&source.name).await {
-                Err(NoPlan::NoTable(_)) if !certain => continue,
+                Err(NoPlan::NoTable(_)) if !is_certainly_target => continue,
                 entry => entry?,
             };
+
             // An unqualified column belongs to whichever table has it.
-            let has = |at: usize| {
-                entry.table.as_ref().is_ok_and(|table| table.column(&write.assigned[at]).is_some())
-            };
-            own.retain(|at| write.qualifiers[*at].is_some() || has(*at));
-            if own.is_empty() && !certain {
+            let has_column =
+                |name: &str| entry.table.as_ref().is_ok_and(|table| table.column(name).is_some());
+            assignments
+                .retain(|assignment| is_qualified(assignment) || has_column(&write.assigned[*assignment]));
+            if assignments.is_empty() && !is_certainly_target {
                 continue;
             }
-            own.iter().for_each(|at| placed[*at] = true);
-            let effect = RowEffect {
-                deletes,
-                columns: own.iter().map(|at| write.assigned[*at].to_lowercase()).collect(),
-            };
+            for assignment in &assignments {
+                has_table[*assignment] = true;
+            }
+            let columns =
+                assignments.iter().map(|assignment| write.assigned[*assignment].to_lowercase()).collect();
+            let effect = RowEffect { deletes, columns };
             let table = protectable(&entry)?;
             if effect.assigns(table, &table.key) {
                 let why = "a multi-table UPDATE assigns its key (update the key in a statement of its own)";
@@ -438,13 +425,30 @@ impl<C: Catalog> Planner<'_, C> {
         // Refuse a column or deleted table that belongs to no base table, such as that of a derived table.
         let is_known =
             |name: &String| join.sources.iter().any(|s| s.alias.to_lowercase() == name.to_lowercase());
-        let column = write.assigned.iter().zip(placed).find(|(_, placed)| !placed).map(|(column, _)| column);
-        match column.or(join.deleted.iter().find(|name| !is_known(name))) {
-            None => Ok(targets),
-            Some(name) => Err(Unsupported::new(format!(
-                "a multi-table write to {name}, which is in none of its base tables,"
-            ))
-            .into()),
+        let stray_column =
+            has_table.iter().position(|found| !found).map(|assignment| &write.assigned[assignment]);
+        let stray_table = join.deleted.iter().find(|name| !is_known(name));
+        if let Some(name) = stray_column.or(stray_table) {
+            let what = format!("a multi-table write to {name}, which is in none of its base tables,");
+            return Err(Unsupported::new(what).into());
+        }
+        Ok(targets)
+    }
+
+    /// The columns that a write without a join may change in an existing row. For an INSERT, those are the ones after ON DUPLICATE
+    /// KEY UPDATE. An UPDATE's assignment such as `id = id` changes nothing.
+    fn changed_columns(&self, text: &Text<'_>) -> BTreeSet<String> {
+        let Text { sql, write, .. } = *text;
+        let mode = self.settings.mode;
+        match write.verb {
+            Verb::Insert => {
+                assigned_on_conflict(sql, mode, write).into_iter().map(|(column, _)| column).collect()
+            }
+            Verb::Update | Verb::Delete => {
+                let assigned = write.assigned.iter().enumerate();
+                let changed = assigned.filter(|(at, _)| !assigns_itself(sql, mode, write, *at));
+                changed.map(|(_, column)| column.to_lowercase()).collect()
+            }
         }
     }
 }
@@ -492,54 +496,75 @@ impl WritePlan {
                 plan.key_change = rows.assigned_key.as_ref().map(|key| key.change(table, run)).transpose()?;
                 plan.named = rows.named_key.as_ref().and_then(|key| key.literals(table, run));
 
-                // The image query has literals where the write may have parameters. Find out whether both choose the same rows.
-                // `condition` is the offset of the WHERE clause, and `first` the index of its first value.
-                let condition = self.write.tail.as_ref().map_or(usize::MAX, |tail| tail.start);
-                let first = self.write.params.partition_point(|at| *at < condition);
-                let has_year = (0..table.columns.len()).any(|column| table.storage(column) == Storage::Year);
-
-                // MySQL takes the parameter '0' for the year 0000, and the literal '0' for 2000.
-                if has_year && run.values.has_zero_as_text(first) {
-                    let what = "a condition with the string parameter '0' on a table with a YEAR column (send it as a number)";
-                    return Err(Unsupported::new(what).into());
-                }
-
-                // MySQL 8.0 adds the century to a literal such as 24, and not to a parameter. That matters if the condition names
-                // a YEAR column.
-                let has_short_year = || run.values.has_short_year(&rows.image);
-                let may_lack_century = has_year && has_short_year() && {
-                    let condition = run.sql.get(condition..).unwrap_or_default().to_lowercase();
-                    let mut years = (0..table.columns.len()).filter(|at| table.storage(*at) == Storage::Year);
-                    years.any(|at| condition.contains(&table.columns[at].name.to_lowercase()))
-                };
-
-                // Otherwise the values are proven if they name one row by its key, or if every column compares each parameter as
-                // it compares its literal. That holds for an integer, but not for a fraction or a time.
-                plan.has_proven_values = !may_lack_century
-                    && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
-
-                // With unproven values, the image query can be prepared with the client's own parameters, which costs a round
-                // trip. A write that may run on its captured keys needs that, because it would not notice if a literal chose
-                // other rows. Any other write notices that by its row count. It spends the round trip only on values that are
-                // known to differ: a short year, or a time with a zone such as `+05:45` (`has_zone`).
-                let may_run_on_keys = !self.write.stable || rows.compared.is_some();
-                let may_differ = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
-                // The types of the other tables' columns are not known here, so any of them may be a year.
-                let has_other_tables =
-                    self.write.join.is_some() || self.write.has_query && !self.write.stable;
-
-                // An image query that assigns user variables is never prepared. The values from the LIMIT on stay literals.
-                if rows.keep_variables.is_none()
-                    && (!plan.has_proven_values && may_differ || has_other_tables && has_short_year())
-                {
-                    let limit = self.write.limit.unwrap_or(usize::MAX);
-                    let end = self.write.params.partition_point(|at| *at < limit);
-                    plan.prepared_image = run.values.prepared(&rows.image, end..usize::MAX);
-                }
+                self.match_parameters(&mut plan, table, rows, run)?;
             }
         }
         Ok(plan)
     }
+
+    /// The image query has literals where the write may have parameters. This finds out whether both choose the same rows, and
+    /// sets `has_proven_values`. Where that is in doubt and matters, it sets `prepared_image`: the query is then prepared with the
+    /// client's own parameters, which costs a round trip.
+    fn match_parameters(
+        &self,
+        plan: &mut RunPlan,
+        table: &Table,
+        rows: &MatchedRows,
+        run: &Run<'_>,
+    ) -> Result<(), NoPlan> {
+        let write = &*self.write;
+        let condition_offset = write.tail.as_ref().map_or(usize::MAX, |tail| tail.start);
+        let first_value_of_condition = write.params.partition_point(|offset| *offset < condition_offset);
+        let year_columns =
+            || (0..table.columns.len()).filter(|column| table.storage(*column) == Storage::Year);
+        let has_year_column = year_columns().next().is_some();
+
+        // MySQL takes the parameter '0' for the year 0000, and the literal '0' for 2000.
+        if has_year_column && run.values.has_zero_as_text(first_value_of_condition) {
+            let what = "a condition with the string parameter '0' on a table with a YEAR column (send it as a number)";
+            return Err(Unsupported::new(what).into());
+        }
+
+        // MySQL 8.0 adds the century to a literal such as 24, and not to a parameter.
+        let has_short_year = || run.values.has_short_year(&rows.image);
+        let condition_names_year_column = || {
+            let condition = run.sql.get(condition_offset..).unwrap_or_default().to_lowercase();
+            year_columns().any(|column| condition.contains(&table.columns[column].name.to_lowercase()))
+        };
+        let may_lack_century = has_year_column && has_short_year() && condition_names_year_column();
+
+        // Otherwise the values are proven if they name one row by its key, or if every column compares each parameter as it
+        // compares its literal. That holds for an integer, but not for a fraction or a time.
+        plan.has_proven_values =
+            !may_lack_century && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
+
+        // An image query that assigns user variables is never prepared.
+        if rows.keep_variables.is_some() {
+            return Ok(());
+        }
+
+        // A write that may run on its captured keys would not notice if a literal chose other rows. Any other write notices that
+        // by its row count. It spends the round trip only on values that are known to differ: a short year, or a time with a
+        // zone such as `+05:45`.
+        let may_run_on_keys = !write.stable || rows.compared.is_some();
+        let is_worth_round_trip = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
+        let must_prove_values = !plan.has_proven_values && is_worth_round_trip;
+        // The types of the other tables' columns are not known here, so any of them may be a year.
+        let has_other_tables = write.join.is_some() || may_have_subquery_in_condition(write);
+        if must_prove_values || (has_other_tables && has_short_year()) {
+            // The values from the LIMIT on stay literals.
+            let limit_offset = write.limit.unwrap_or(usize::MAX);
+            let first_value_of_limit = write.params.partition_point(|offset| *offset < limit_offset);
+            plan.prepared_image = run.values.prepared(&rows.image, first_value_of_limit..usize::MAX);
+        }
+        Ok(())
+    }
+}
+
+/// Whether the condition of an UPDATE or DELETE may have a subquery. `has_query` also holds for a subquery after SET, but that
+/// does not make the write unstable.
+fn may_have_subquery_in_condition(write: &Write) -> bool {
+    write.has_query && !write.stable
 }
 
 /// The table's definition, if its rows can be captured and restored.

@@ -77,7 +77,8 @@ pub(crate) async fn reserve_write(
     // entry with the definition of the table's keys.
     let reservation = link.frontend.planner(settings, tx.scope()).reservation(plan).await;
     let (Some(reservation), Ok(sql)) = (&reservation, plan.sql()) else { return Ok(Reserved::AtOnce) };
-    let is_counter_update = is_counter_update(&link.resource.backend, &reservation.tables[0].0, plan, values);
+    let (first_entry, _) = &reservation.tables[0];
+    let is_counter_update = is_counter_update(&link.resource.backend, first_entry, plan, values);
     let expected = Expected { reservation, sql, values, settings, is_counter_update, is_nowait: false };
     reserve_expected(link, tx, expected).await
 }
@@ -92,7 +93,8 @@ pub(crate) async fn reserve_expected(
     let given_rows = expected.given_rows();
 
     // `is_complete` says that the given keys name all rows that the statement can lock. A lock wait of zero counts as NOWAIT.
-    let is_complete = rows.is_complete(&tables[0].1, &given_rows);
+    let (_, first_table) = &tables[0];
+    let is_complete = rows.is_complete(first_table, &given_rows);
     let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
 
@@ -169,7 +171,8 @@ impl Waiting<'_> {
         if is_complete && (is_nowait || !may_spare_counter) {
             // After an UPDATE, DELETE or locking read, the named rows are checked, since it may have missed them. The wait is
             // `Visible` because it is for rows that the statement will lock, and not for hidden ones.
-            let keys = (!is_insert).then(|| named_rows(&given, &reservation.tables[0].1));
+            let (_, table) = &reservation.tables[0];
+            let keys = if is_insert { None } else { Some(named_rows(&given, table)) };
             if !is_nowait {
                 let mut locks = mode.applied_to(given);
                 locks.extend(further);
@@ -185,7 +188,8 @@ impl Waiting<'_> {
         given.extend(further);
 
         // An undecided change cannot hide a row from a statement that has reserved a unique key of it.
-        let conditions = if is_insert || !is_nowait && (is_complete || self.names_rows) {
+        let reserves_unique_key = !is_nowait && (is_complete || self.names_rows);
+        let conditions = if is_insert || reserves_unique_key {
             TableUses::default()
         } else {
             reservation.conditions(sql, settings.mode).clone()

@@ -33,12 +33,12 @@ use atone_proxy_coordinator_client::view::Moment;
 use atone_proxy_database::UNDO_LOG;
 use atone_proxy_io::net::Packet;
 use atone_proxy_io::wire::mysql::retyped::Retyper;
+use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
 use atone_proxy_isolation::{
     BUFFER_LIMIT,
     before_images::{CommittedRead, Guess, NoImages, Replacement, pin_deadline},
     stale_rows::Reader,
 };
-use atone_proxy_isolation::{kept_snapshot::KeptSnapshot, restricted::Restricted};
 use atone_sql::{condition::edited, mysql::sql::identifier};
 use atone_sql::{table::Table, token::Kind};
 use atone_undo_log::images::mysql::committed::{ReadColumn, ReadContext, committed_rows, compares_exactly};
@@ -116,15 +116,11 @@ pub(super) async fn pin_new_snapshot(
 
 /// Reads a row of one of a read's tables, so that the transaction certainly has its snapshot.
 async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading) -> Result<(), End> {
-    // Only a read of a transactional table takes the snapshot, and a temporary table of that name would not. `restricted` lists
-    // the read's tables, each with its condition.
-    let mut tables = reading
-        .rows
-        .rows
-        .restricted()
-        .filter(|rows| !rows.entry.non_transactional)
-        .filter_map(Restricted::table);
-    let Some(table) = tables.next().filter(|_| reading.rows.rows.are_all_named()) else { return Ok(()) };
+    // Only a read of a transactional table takes the snapshot, and a temporary table of that name would not.
+    let Some(table) = reading.rows.transactional_tables().next() else { return Ok(()) };
+    if !reading.rows.rows.are_all_named() {
+        return Ok(());
+    }
     let query = format!("SELECT 1 FROM {}.{} LIMIT 1", identifier(&table.schema), identifier(&table.name));
     if let [definition, QueryResult::Rows(_)] =
         &link.server.query(&[show_create(&table.schema, &table.name), query]).await?[..]
@@ -381,9 +377,10 @@ impl ImageRead<'_> {
         // COMMITTED, where the guess must still be confirmed. An autocommit read runs in the proxy's transaction, which the
         // status flags must hide.
         let retyper = Retyper::new(self.head.to_vec(), format_of(self.statement), link.server.capabilities());
-        link.client
-            .hold_filtered(BUFFER_LIMIT, RetypedRows::new(retyper, snapshot != Snapshot::PerStatement));
-        let ran = link.relay_but_end(&sent, snapshot == Snapshot::Autocommit).await;
+        let may_stream = snapshot != Snapshot::PerStatement;
+        link.client.hold_filtered(BUFFER_LIMIT, RetypedRows::new(retyper, may_stream));
+        let hides_transaction = snapshot == Snapshot::Autocommit;
+        let ran = link.relay_but_end(&sent, hides_transaction).await;
         let (held, filter) = link.client.release_filtered::<RetypedRows>();
         let (relayed, mut end) = ran?;
         let mut filter = filter.ok_or(End::Done)?;
@@ -393,15 +390,18 @@ impl ImageRead<'_> {
         // still answer in another way. If it has some, an error of the proxy ends them, which says that this transaction cannot
         // read the rows again.
         let is_stopped = relayed.outcome.error.is_some_and(|code| STOPPED.contains(&code));
-        let frames = held.ok().filter(|_| !relayed.failed()).and_then(|mut held| filter.convert(&mut held));
+        let frames = match held {
+            Ok(mut held) if !relayed.failed() => filter.convert(&mut held),
+            Ok(_) | Err(_) => None,
+        };
         if frames.is_none() {
-            let why = if relayed.failed() { NoImages::REJECTED } else { NoImages::FORM };
-            if !is_stopped && filter.next_sequence.is_none() {
-                return Err(why.into());
-            } else if !is_stopped {
-                end.payload = link
-                    .error_payload(&ClientError::undone(SETTING, false).because(&why.explanation()))
-                    .into();
+            if !is_stopped {
+                let why = if relayed.failed() { NoImages::REJECTED } else { NoImages::FORM };
+                if filter.next_sequence.is_none() {
+                    return Err(why.into());
+                }
+                let failure = ClientError::undone(SETTING, false).because(&why.explanation());
+                end.payload = link.error_payload(&failure).into();
             }
             end.sequence = filter.next_sequence.unwrap_or(link.state.reply_sequence());
         }
@@ -415,7 +415,9 @@ impl ImageRead<'_> {
 impl Answer {
     /// Sends it in a transaction that stays open.
     async fn send(self, link: &mut Link, tx: &mut Transaction) -> Result<(), End> {
-        self.relayed.outcome.status.into_iter().for_each(|status| link.state.server_replied(status));
+        if let Some(status) = self.relayed.outcome.status {
+            link.state.server_replied(status);
+        }
         if let Some(code) = self.relayed.outcome.error {
             // Find out whether the error has rolled back the whole local transaction.
             tx.check_after_error(link, code).await?;
@@ -491,10 +493,8 @@ fn rewrite<'r>(
         edits.extend(place.replace(&query));
         let sent =
             columns.iter().map(|column| column.index).chain(table.key.parts.iter().map(|part| part.column));
-        tables.push((
-            table,
-            Vec::from_iter(sent.map(|column| identifier(&table.columns[column].name))).join(", "),
-        ));
+        let names = Vec::from_iter(sent.map(|column| identifier(&table.columns[column].name)));
+        tables.push((table, names.join(", ")));
     }
 
     // The server ends a connection that sends more than `max_allowed_packet`, so the text must stay well below that.

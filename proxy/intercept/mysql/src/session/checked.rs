@@ -117,19 +117,20 @@ impl Session {
         // of the last check, wherever it was made. So if an autocommit write has failed the check at its commit, `held` has that
         // error, `verdict` is `Passed`, and `tx.sources` is `Undone` if the cause was an undo.
         let has_failed = held.get(packet::HEADER) == Some(&0xff);
-        let is_checked = has_failed
-            || autocommit
-                && (statement.plan().is_write() || !matches!(tx.sources, Some(Sources::Unchecked(..))));
+        let was_checked_by_commit = autocommit
+            && (statement.plan().is_write() || !matches!(tx.sources, Some(Sources::Unchecked(..))));
+        let is_checked = has_failed || was_checked_by_commit;
         let verdict = if is_checked { Check::Passed } else { check_sources(link, tx).await? };
 
         // `restart` has the statements that begin the client's transaction again. They cannot restore an XA transaction.
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
 
-        // After an undo the write runs again, if its transaction can begin anew, the write may be repeated (`repeats`), and its
-        // budget has a run left (`spend`). Otherwise the client gets the error of `verdict`, or else the reply in `held`, which
-        // may be an error too.
+        // After an undo the write runs again if it can. Otherwise the client gets the error of `verdict`, or else the reply in
+        // `held`, which may be an error too.
         let was_undone = matches!(tx.sources.take(), Some(Sources::Undone));
-        if !(was_undone && (autocommit || restart.is_some()) && reading.repeats && rerun.spend()) {
+        let can_begin_anew = autocommit || restart.is_some();
+        let runs_again = was_undone && can_begin_anew && reading.repeats && rerun.spend();
+        if !runs_again {
             return match verdict {
                 Check::Passed => {
                     link.client.write(&held).await.map(|()| Attempt::Answered).map_err(End::from)

@@ -132,6 +132,16 @@ impl CheckedRead {
         }
     }
 
+    /// Whether the read's views have not been looked at yet, and the further run that this needs is harmless. A *lasting effect* is a
+    /// change to the session or to a sequence.
+    fn may_expand_views(&self, link: &Link, statement: &Statement) -> bool {
+        matches!(self.views, Views::NotLookedAt)
+            && self.reading.repeats
+            && !self.reading.calls
+            && statement.plan().is_plain_read_on(link.mysql.is_mariadb())
+            && !statement.plan().has_lasting_effect()
+    }
+
     /// When the next run takes its snapshot, or when the transaction has taken it.
     fn window(&self, link: &Link, tx: &Transaction) -> Window {
         match self.snapshot {
@@ -185,7 +195,7 @@ impl Session {
             && !statement.plan().may_lock()
             && !reading.calls
             && !meets_hidden;
-        let filter = CheckedRows::new(&self.link, reading, statement, Some(window).filter(|_| may_stream));
+        let filter = CheckedRows::new(&self.link, reading, statement, may_stream.then_some(window));
         self.link.client.hold_filtered(BUFFER_LIMIT, filter);
         let attempt = self.run_once(route, sent, rerun).await;
         let Self { link, tx, .. } = self;
@@ -196,7 +206,9 @@ impl Session {
         let filter = filter.ok_or(End::Done)?;
 
         // If the client has got some packets, `next_sequence` is the sequence id with which the reply or an error must continue.
-        filter.next_sequence.into_iter().for_each(|sequence| link.state.reply_continues_at(sequence));
+        if let Some(sequence) = filter.next_sequence {
+            link.state.reply_continues_at(sequence);
+        }
         let reply = Reply { held, has_begun: filter.next_sequence.is_some(), start: filter.start };
 
         // A row from one of its tables shows that the transaction has its snapshot by now, which ends the window.
@@ -239,14 +251,9 @@ impl Session {
 
         // `OTHER_TABLES` says that the read may use a view or function, so its views may be all that keeps images from answering
         // it. Expand them once, if an undecided change may concern the read. The proxy's queries for that overwrite the read's
-        // warnings, so it must then run again. That must be harmless: a *lasting effect* is a change to the session or to a
-        // sequence.
+        // warnings, so it must then run again.
         if no_images == NoImages::OTHER_TABLES
-            && matches!(read.views, Views::NotLookedAt)
-            && reading.repeats
-            && !reading.calls
-            && statement.plan().is_plain_read_on(link.mysql.is_mariadb())
-            && !statement.plan().has_lasting_effect()
+            && read.may_expand_views(link, statement)
             && (meets_hidden || !reading.rows.is_clear(&link.resource.undecided, reading.xid, window).await)
         {
             link.diagnostics.statement_discarded();
@@ -265,8 +272,8 @@ impl Session {
             ReadVerdict::Undone(window.since)
         } else {
             // A session with row locks still waits briefly for an undo, if its read can then run again in a new snapshot.
-            let locks =
-                RowLocks::of_read(read.holds_rows, may_repeat && read.snapshot == Snapshot::PerStatement);
+            let repeats_in_new_snapshot = may_repeat && read.snapshot == Snapshot::PerStatement;
+            let locks = RowLocks::of_read(read.holds_rows, repeats_in_new_snapshot);
             check_read(link, reading, window, locks).await?
         };
         let failure = match (verdict, &reply.held) {
@@ -332,7 +339,9 @@ impl Session {
 
         // `UNSURE` says that it is unclear which changes the snapshot has. A new snapshot has a narrower window, so it is worth
         // another try. After any other reason, the next run waits for the decision.
-        if why != NoImages::UNSURE || read.restart.is_none() || !self.take_back(read, rerun).await? {
+        let retries_images =
+            why == NoImages::UNSURE && read.restart.is_some() && self.take_back(read, rerun).await?;
+        if !retries_images {
             read.no_images = Some(why);
         }
         Ok(Attempt::Repeat)
@@ -345,9 +354,10 @@ impl Session {
     async fn take_back(&mut self, read: &CheckedRead, rerun: &mut Rerun) -> Result<bool, End> {
         let Self { link, tx, .. } = self;
         let restart = read.restart.as_ref().filter(|_| link.server.xa().is_none());
-        let has_new_snapshot =
+        let has_snapshot_per_run =
             matches!(read.snapshot, Snapshot::Autocommit | Snapshot::PerStatement | Snapshot::Locking);
-        if !(has_new_snapshot || restart.is_some()) || !rerun.spend() {
+        let can_get_new_snapshot = has_snapshot_per_run || restart.is_some();
+        if !can_get_new_snapshot || !rerun.spend() {
             return Ok(false);
         }
         link.diagnostics.statement_discarded();

@@ -5,8 +5,7 @@
 //! write rules are `require_xid` and `exclude_tables`.
 //!
 //! A statement's `Role` says what it means for that binding. `Neutral` touches no protected row, and `Read` includes SET and
-//! locking reads. The roles are ordered, and `role >= Role::Other` means the two that may write. Those are `Write`, and `Other`,
-//! which is DDL and whatever else a global transaction refuses.
+//! locking reads. Two roles may write: `Write`, and `Other`, which is DDL and whatever else a global transaction refuses.
 //!
 //! A tag takes effect in two steps. A statement that only reads just records it, so that the session has *joined* the xid. The
 //! first statement that writes or locks *enters* the global transaction, and the session is then *bound*.
@@ -22,7 +21,7 @@ use super::{
 };
 use crate::{
     link::{End, Link, Stop},
-    plan::{Role, Scope, Sql},
+    plan::{Plan, Role, Scope, Sql},
     reach::calls_writers,
     replica::only_reads_on_replica,
     reserve::release_if_ended,
@@ -35,22 +34,10 @@ impl Session {
     /// Joins the statement's local transaction to a global one if a tag calls for it, and returns the statement's role. After an
     /// error the statement must not run.
     pub(super) async fn before_statement(&mut self, statement: &Statement) -> Result<Role, Stop> {
-        let command = &statement.command;
         let plan = statement.plan();
 
-        let rules = &self.link.resource.rules;
-
-        // Most statements have no tag and meet no rule, and end here. A statement is concerned if it has a tag or a gateway's
-        // trace, or if an earlier tag has joined its local transaction (`is_local`). It is concerned if it may use an excluded
-        // table or an id generator's table (`may_use_sequence_table`), or if an xid may be required. So is any statement in an
-        // unbound transaction, because a write keeps that from joining later.
-        let concerned = self.tags.xid != Ok(None)
-            || self.tags.gateway_trace.is_some()
-            || self.tx.binding.is_local()
-            || !rules.excluded().is_empty()
-            || plan.may_use_sequence_table()
-            || !self.tx.binding.is_bound() && (rules.may_require_xid() || !self.link.state.autocommits());
-        if !concerned || !command.runs_sql() {
+        // Most statements have no tag and meet no rule, and end here.
+        if !self.concerns_binding_or_rules(plan) || !statement.command.runs_sql() {
             return Ok(Role::Neutral);
         }
 
@@ -63,11 +50,15 @@ impl Session {
 
         // An excluded statement needs no xid. That is a write to a table in `exclude_tables`, a locking read of such tables
         // alone, or a statement that uses only a table from which an id generator takes its blocks of ids.
-        let is_excluded = role == Role::Write
-            && writes_excluded_table(&mut self.link, &statement.sql).await?
-            || (plan.may_use_sequence_table()
-                || role == Role::Read && plan.may_lock() && names_listed_table(&self.link, &statement.sql))
-                && Box::pin(uses_only_excluded_tables(&mut self.link, &statement.sql)).await?;
+        let mut is_excluded =
+            role == Role::Write && writes_excluded_table(&mut self.link, &statement.sql).await?;
+        let is_locking_read = role == Role::Read && plan.may_lock();
+        if !is_excluded
+            && (plan.may_use_sequence_table()
+                || (is_locking_read && names_listed_table(&self.link, &statement.sql)))
+        {
+            is_excluded = Box::pin(uses_only_excluded_tables(&mut self.link, &statement.sql)).await?;
+        }
         let role = if is_excluded { Role::Excluded } else { role };
         let tag = match self.tags.xid.clone() {
             // Nothing may keep a client from rolling back.
@@ -85,7 +76,7 @@ impl Session {
         let may_need_xid = self.link.resource.rules.may_require_xid() || self.tags.gateway_trace.is_some();
         let checks_calls = unbound && role == Role::Read && (joins || may_need_xid);
         let may_write =
-            role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
+            role == Role::Write || (checks_calls && read_may_write(&mut self.link, &statement.sql).await?);
         let writes = may_write && !stays_local_on_replica(&mut self.link, statement).await?;
 
         // Without an xid, refuse a write that needs one. A write in a gateway's trace needs the xid of that trace's transaction.
@@ -96,19 +87,37 @@ impl Session {
             if writes && let Some(failure) = missing_xid(&mut self.link, statement).await? {
                 return Err(failure.into());
             }
-            self.may_have_written |= role >= Role::Other;
+            self.may_have_written |= matches!(role, Role::Write | Role::Other);
             return Ok(role);
         }
 
         // Follow the tag. Only a statement that writes or locks enters the global transaction.
-        let enters = writes || role == Role::Other || role == Role::Read && plan.may_lock();
+        let enters = writes || role == Role::Other || (role == Role::Read && plan.may_lock());
 
         // `requires_xid` says that the statement could not run as a local one instead.
         let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
         let access = if enters { tag::Access::Enters } else { tag::Access::Reads };
         tag::follow(self, tag, access, requires_xid).await?;
-        self.may_have_written |= role >= Role::Other && !self.tx.binding.is_bound();
+        self.may_have_written |= matches!(role, Role::Write | Role::Other) && !self.tx.binding.is_bound();
         Ok(role)
+    }
+
+    /// Whether a statement may change the binding, or meet a write rule.
+    fn concerns_binding_or_rules(&self, plan: &Plan) -> bool {
+        let rules = &self.link.resource.rules;
+        let carries_tag_or_trace = self.tags.xid != Ok(None) || self.tags.gateway_trace.is_some();
+        let was_joined_by_tag = self.tx.binding.is_local();
+        if carries_tag_or_trace || was_joined_by_tag {
+            return true;
+        }
+
+        // The statement may use an excluded table, or an id generator's table.
+        if !rules.excluded().is_empty() || plan.may_use_sequence_table() {
+            return true;
+        }
+
+        // An unbound session may need an xid. And a write in its transaction keeps that from joining later.
+        !self.tx.binding.is_bound() && (rules.may_require_xid() || !self.link.state.autocommits())
     }
 
     /// Ends the binding of a local transaction that has ended.
@@ -120,11 +129,11 @@ impl Session {
         }
         release_if_ended(&self.link, &mut self.tx);
         let continues = self.tx.branch.is_some() || self.link.state.in_transaction();
-        if !continues
+        let has_autocommitted = !continues
             && role != Role::Rollback
             && self.link.state.autocommits()
-            && self.link.state.aborted().is_none()
-        {
+            && self.link.state.aborted().is_none();
+        if has_autocommitted {
             // The `write_log` reports a session's committed writes to the coordinator. An autocommit write that changes no row
             // has no phase one, so its commit is noted here, without a branch (`None`).
             self.tx.binding.write_log.note_commit(None);
@@ -151,7 +160,9 @@ impl Session {
             self.tx.binding.forget_tag();
 
             // No transaction is open after DDL, so it has committed what was written.
-            self.may_have_written &= role != Role::Other;
+            if role == Role::Other {
+                self.may_have_written = false;
+            }
         } else if ends
             && self.tx.binding.joined().is_none()
             && let Ok(Some(xid)) = &self.tags.xid
@@ -171,7 +182,10 @@ async fn stays_local_on_replica(link: &mut Link, statement: &Statement) -> Resul
     // The statements of a multi-statement come here one by one. If it is not split, the check of local writes refuses it.
     let has_parts =
         statement.command.is_query() && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1);
-    Ok(has_parts && link.resource.checks_writes || only_reads_on_replica(link, statement).await?)
+    if has_parts && link.resource.checks_writes {
+        return Ok(true);
+    }
+    only_reads_on_replica(link, statement).await
 }
 
 /// Whether a read calls a stored function or a view that may write.
@@ -199,16 +213,17 @@ async fn writes_excluded_table(link: &mut Link, sql: &Sql) -> Result<bool, End> 
 /// Whether a statement writes or locks excluded tables, and uses no other. It must not make its transaction a branch, not even an XA
 /// branch: an id generator keeps its block in memory, so after a rollback the table would hand those ids out again.
 async fn uses_only_excluded_tables(link: &mut Link, sql: &Sql) -> Result<bool, End> {
-    let may_change = sql.plan.sole_target().is_some() || sql.plan.is_read() && sql.plan.may_lock();
+    let may_change = sql.plan.sole_target().is_some() || (sql.plan.is_read() && sql.plan.may_lock());
     if !may_change || link.state.aborted().is_some() {
         return Ok(false);
     }
     let settings = link.settings().await?;
     let sql = link.sql_under(sql, &settings);
     let is_whole = sql.is_readable() && !sql.plan.may_be_multi_statement();
-    let Some(tables) = sql.plan.tables_read().filter(|tables| is_whole && !tables.is_empty()) else {
+    let Some(tables) = sql.plan.tables_read() else { return Ok(false) };
+    if !is_whole || tables.is_empty() {
         return Ok(false);
-    };
+    }
     for table in tables {
         // If the table cannot be looked up, the statement is planned as usual, and that reports the error.
         let entry = link.frontend.planner(&settings, Scope::Global).entry(table).await;

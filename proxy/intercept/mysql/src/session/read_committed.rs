@@ -3,9 +3,7 @@
 //! Where a statement uses views or routines, the check covers the tables that its names can reach through them. If those are
 //! uncertain, it covers all tables.
 //!
-//! The result is a `Reading`: the rows that the statement reads, and whether it can run again. In `Reading::new(xid, rows, calls,
-//! repeats)`, `calls` says that it calls functions which may write, and `repeats` that it can run again harmlessly. Of its other
-//! fields, `writes` says that the statement is a write, and `waits_first` that it waits for the undecided writers before it runs.
+//! The result is a `Reading`: the rows that the statement reads, and whether it can run again.
 //! *The variable* below is `@atone_isolation`, by which a session chooses its level.
 //!
 //! A statement's `ReadKind` says what it does with the rows that it reads:
@@ -44,26 +42,38 @@ use std::sync::Arc;
 /// A session's state for checked reads.
 ///
 /// Until a session mentions the variable, it has the database's default level, and no query is needed. After that, `known` caches
-/// the variable's value, and `named` makes the session query it again.
+/// the variable's value.
 pub(crate) struct Reads {
     /// The session may want checked reads: it has mentioned the variable, or `read_committed` is the default.
     enabled: bool,
     /// The session has mentioned the variable.
     mentioned: bool,
     /// The running statement may set the variable.
-    named: bool,
-    /// The variable's value, valid while these settings are current.
-    known: Option<(Arc<Settings>, Result<Isolation, ClientError>)>,
+    may_be_set: bool,
+    known: Option<KnownIsolation>,
+}
+
+/// The result of a query for the variable.
+struct KnownIsolation {
+    /// The value is valid while these settings are current.
+    settings: Arc<Settings>,
+    /// The error is for a value that names no level.
+    isolation: Result<Isolation, ClientError>,
 }
 
 impl Reads {
     pub(crate) fn new(default: Isolation) -> Self {
-        Self { enabled: default == Isolation::ReadCommitted, mentioned: false, named: false, known: None }
+        Self {
+            enabled: default == Isolation::ReadCommitted,
+            mentioned: false,
+            may_be_set: false,
+            known: None,
+        }
     }
 
     /// The variable's last known value, if it is valid.
     pub(crate) fn isolation(&self) -> Option<Isolation> {
-        self.known.as_ref()?.1.as_ref().ok().copied()
+        self.known.as_ref()?.isolation.as_ref().ok().copied()
     }
 
     /// Whether the session may want `read_committed`.
@@ -81,13 +91,13 @@ impl Reads {
         if plan.may_name_isolation() {
             self.enabled = true;
             self.mentioned = true;
-            self.named = true;
+            self.may_be_set = true;
         }
     }
 
     /// If the statement may have set the variable, it is queried again.
     pub(crate) fn statement_ran(&mut self, link: &mut Link) {
-        if std::mem::take(&mut self.named) {
+        if std::mem::take(&mut self.may_be_set) {
             link.settings.own_variable_set();
         }
     }
@@ -142,7 +152,7 @@ pub(crate) async fn plan_check(
     if let Some(mentions) = statement.plan().mentions() {
         // The statement may set the variable without changing any other setting.
         let names_setting = statement.plan().may_name_isolation();
-        reads.named |= names_setting;
+        reads.may_be_set |= names_setting;
         reads.mentioned |= names_setting;
         // Reads may follow the SET in the same query.
         if names_setting
@@ -190,16 +200,9 @@ pub(crate) async fn plan_check(
     let settings = link.settings().await?;
     let level = link.named_level(&settings).await.map_err(End::from)?;
 
-    // `unknown` is for a statement that the proxy cannot analyse. It may read any table, and cannot be repeated.
-    let unknown = || {
-        Ok::<_, Halt>(Some(Reading {
-            waits_first: true,
-            level,
-            ..Reading::new(xid, RowsRead::whole(Reach::Everything), false, false)
-        }))
-    };
+    let unanalysable = || reading_of_any_table(xid, level);
     if !has_text {
-        return unknown();
+        return Ok(Some(unanalysable()));
     }
     let sql = link.sql_under(&statement.sql, &settings);
     let plan = &*sql.plan;
@@ -211,14 +214,14 @@ pub(crate) async fn plan_check(
 
     // In a double-byte character set the lexer may misread the text, so only a search for the word SELECT is reliable.
     if !sql.is_readable() {
-        return if plan.says(b"SELECT") { unknown() } else { Ok(None) };
+        return Ok(plan.says(b"SELECT").then(unanalysable));
     }
 
     // A multi-statement is split, so that each of its statements gets its own check.
     if command.is_query() && plan.may_be_multi_statement() {
         if plan.loads_local_file() && sql.parts().is_none_or(|parts| parts.ranges.len() > 1) {
             // Its reply cannot be held back, because the server may ask the client for a file.
-            return Ok(unknown()?.map(|reading| Reading { writes: true, ..reading }));
+            return Ok(Some(Reading { writes: true, ..unanalysable() }));
         }
         match sql.parts() {
             Some(parts) if link.server.multi_statements() => return Err(Halt::Split(parts)),
@@ -229,7 +232,7 @@ pub(crate) async fn plan_check(
             // semicolon (`ends_plainly`), needs no split.
             None if plan.defines_routine() => return Ok(None),
             None if plan.ends_plainly() => {}
-            None => return unknown(),
+            None => return Ok(Some(unanalysable())),
         }
     }
 
@@ -248,11 +251,11 @@ pub(crate) async fn plan_check(
             if executed_in(link, plan, &settings).is_some_and(|(sql, _)| sql.plan.is_write()) =>
         {
             let rows = RowsRead::whole(reach_of(link, statement).await?);
-            return Ok(Some(Reading { writes: true, level, ..Reading::new(xid, rows, false, false) }));
+            return Ok(Some(Reading { writes: true, level, ..Reading::new(xid, rows) }));
         }
-        ReadKind::Executes => return unknown(),
+        ReadKind::Executes => return Ok(Some(unanalysable())),
         // `HANDLER … READ` may use an alias, which does not show the table.
-        ReadKind::Keeps if plan.starts_with(&["HANDLER"]) => return unknown(),
+        ReadKind::Keeps if plan.starts_with(&["HANDLER"]) => return Ok(Some(unanalysable())),
         ReadKind::Other if !writes => return Ok(None),
         // A locking read needs no further check if it uses only the rows that it locks. In a global transaction it takes global
         // locks on those, or is refused. Outside one, they are checked for global locks, if the proxy can tell them (`only_locks`).
@@ -264,11 +267,12 @@ pub(crate) async fn plan_check(
         ReadKind::Other | ReadKind::Read | ReadKind::Locks | ReadKind::Keeps | ReadKind::Copies => {}
     }
 
-    // Find the rows that it reads. `named` has them for a query of plain tables. Any other statement is followed through its
-    // views, routines and triggers, unless it is a write that has neither those nor sources.
+    // Find the rows that it reads. A query of base tables names them itself. Any other statement is followed through its views,
+    // routines and triggers, unless it is a write that has neither those nor sources.
     let is_query = matches!(kind, ReadKind::Read | ReadKind::Locks | ReadKind::Keeps);
-    let named = if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
-    let rows = match named {
+    let rows_of_base_tables =
+        if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
+    let rows = match rows_of_base_tables {
         Some(rows) => rows,
         None if plan.is_write()
             && !plan.has_sources()
@@ -291,11 +295,11 @@ pub(crate) async fn plan_check(
 
     // Decide whether it can run again, and whether it must wait before it runs. A rollback does not take back what it has stored
     // in the session or in variables. A parameter that was sent as long data is gone after the first run.
-    let assigns = plan.says(b":=");
-    let has_lasting_effect =
-        kind == ReadKind::Copies || kind == ReadKind::Keeps || writes && (calls || assigns);
-    let repeats =
-        !link.has_long_data(command) && command.code() != command::STMT_BULK_EXECUTE && !has_lasting_effect;
+    let assigns_variable = plan.says(b":=");
+    let stores_rows = matches!(kind, ReadKind::Copies | ReadKind::Keeps);
+    let has_lasting_effect = stores_rows || (writes && (calls || assigns_variable));
+    let can_be_sent_again = !link.has_long_data(command) && command.code() != command::STMT_BULK_EXECUTE;
+    let repeats = can_be_sent_again && !has_lasting_effect;
     // A global transaction refuses a query whose functions may write a table that is not in `exclude_tables`. Such a query need
     // not wait for writers first.
     let is_refused = calls && xid.is_some() && kind == ReadKind::Read && {
@@ -306,10 +310,15 @@ pub(crate) async fn plan_check(
 
     // A statement waits for the writers before it runs if it cannot be taken back, or if it would lock the rows that an undo
     // needs, as a read in a SERIALIZABLE transaction does.
-    let waits_first = kind == ReadKind::Keeps
-        || calls && !is_refused
-        || level == NamedLevel::Serializable && !link.state.autocommits();
-    Ok(Some(Reading { writes, waits_first, level, ..Reading::new(xid, rows, calls, repeats) }))
+    let cannot_be_taken_back = kind == ReadKind::Keeps || (calls && !is_refused);
+    let locks_what_it_reads = level == NamedLevel::Serializable && !link.state.autocommits();
+    let waits_first = cannot_be_taken_back || locks_what_it_reads;
+    Ok(Some(Reading { writes, calls, repeats, waits_first, level, ..Reading::new(xid, rows) }))
+}
+
+/// The check of a statement that the proxy cannot analyse. It may read any table, and cannot be repeated.
+fn reading_of_any_table(xid: Option<Xid>, level: NamedLevel) -> Reading {
+    Reading { waits_first: true, level, ..Reading::new(xid, RowsRead::whole(Reach::Everything)) }
 }
 
 /// Plans the check of a CALL without a query for the settings, which an earlier procedure may have changed. `None` unless the
@@ -327,13 +336,12 @@ async fn reading_of_call(
         && !plan.may_be_multi_statement()
         && !statement.sql.is_guessed()
         && statement.sql.text().iter().all(|byte| byte.is_ascii() && !b"'\"".contains(byte));
-    let is_wanted = is_plain_call && link.settings.current().is_none();
-
     // This shortcut is needed only while the real settings are unknown.
+    let is_wanted = is_plain_call && link.settings.current().is_none();
     let Some(settings) = link.predicted_in_known_schema().filter(|_| is_wanted) else { return Ok(None) };
     let reach = reach_by(link, &settings, statement).await;
     let rows = RowsRead::through_code(link, &settings, statement, reach).await?;
-    Ok(Some(Reading { writes: true, ..Reading::new(xid, rows, true, false) }))
+    Ok(Some(Reading { writes: true, calls: true, ..Reading::new(xid, rows) }))
 }
 
 /// Whether a statement is certainly neither a read nor a write, as COMMIT is. It is not certain if the text was lexed under
@@ -350,8 +358,8 @@ fn uses_no_rows(statement: &Statement) -> bool {
 /// Whether a statement is a write or a CALL that reads no other rows, not even in stored code. That needs no query in the session.
 async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Result<bool, End> {
     let is_candidate = |plan: &Plan| {
-        (plan.is_write() && !plan.has_sources() || plan.starts_with(&["CALL"]))
-            && !plan.may_be_multi_statement()
+        let is_write_without_sources = plan.is_write() && !plan.has_sources();
+        (is_write_without_sources || plan.starts_with(&["CALL"])) && !plan.may_be_multi_statement()
     };
     if !is_candidate(statement.plan()) {
         return Ok(false);
@@ -389,11 +397,11 @@ async fn runs_stored_code(link: &Link, settings: &Settings, write: &Plan) -> boo
     {
         return false;
     }
-    !link
-        .mysql
-        .words_reached(objects, settings.lowercase_schema())
-        .await
-        .is_ok_and(|words| words.is_some_and(|words| words.is_empty()))
+    match link.mysql.words_reached(objects, settings.lowercase_schema()).await {
+        Ok(Some(words)) => !words.is_empty(),
+        // The code cannot be determined, so there may be some.
+        Ok(None) | Err(_) => true,
+    }
 }
 
 /// The session's isolation. Once it has mentioned the variable, that is queried whenever the settings may have changed.
@@ -402,19 +410,20 @@ async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Isolatio
         return Ok(link.resource.rules.isolation);
     }
     let settings = link.settings().await?;
-    if let Some((of, known)) = &reads.known
-        && Arc::ptr_eq(of, &settings)
+    if let Some(known) = &reads.known
+        && Arc::ptr_eq(&known.settings, &settings)
     {
-        return Ok(known.clone()?);
+        return Ok(known.isolation.clone()?);
     }
     let query = format!("SELECT CAST(CONVERT({SETTING} USING ascii) AS BINARY) LIMIT 1");
     let result = link.server.query_one(&query).await.map_err(End::from)?;
     // The client's KILL QUERY may have hit this query in place of its statement.
     let QueryResult::Rows(_) = result else { return Err(ClientError::cancelled().into()) };
-    let set = Isolation::parse(SETTING, result.text(0).as_deref());
-    let wants = set
-        .map(|set| set.unwrap_or(link.resource.rules.isolation))
-        .map_err(|why| ClientError::invalid_value(&why));
-    reads.known = Some((settings, wants.clone()));
-    Ok(wants?)
+    let isolation = match Isolation::parse(SETTING, result.text(0).as_deref()) {
+        Ok(Some(isolation)) => Ok(isolation),
+        Ok(None) => Ok(link.resource.rules.isolation),
+        Err(why) => Err(ClientError::invalid_value(&why)),
+    };
+    reads.known = Some(KnownIsolation { settings, isolation: isolation.clone() });
+    Ok(isolation?)
 }

@@ -82,29 +82,35 @@ pub(crate) async fn read_tags(
     let payload = command.payload.clone();
     let code = command.code();
 
-    // `plain` is the command without its attributes, if they must go.
     let mut sent = Some(Vec::new());
-    let mut plain = None;
+    let mut without_attributes = None;
     match code {
         command::QUERY if tags.client_attributes => {
-            // `at` is where the SQL begins, behind the attributes.
             let found = attributes::of_query(&payload);
-            let at = found.as_ref().map_or(payload.len(), |(_, at)| *at);
-            // A server that supports attributes reports malformed ones itself, so they count as none here.
-            sent = found.map(|(sent, _)| sent).or((!tags.removes_attributes).then(Vec::new));
-            plain = tags.removes_attributes.then(|| attributes::query_without(&payload, at));
+            let sql_start = found.as_ref().map_or(payload.len(), |(_, sql_start)| *sql_start);
+            sent = match found {
+                Some((sent, _)) => Some(sent),
+                None if tags.removes_attributes => None,
+                // A server that supports attributes reports malformed ones itself, so they count as none here.
+                None => Some(Vec::new()),
+            };
+            if tags.removes_attributes {
+                without_attributes = Some(attributes::query_without(&payload, sql_start));
+            }
         }
         command::STMT_EXECUTE
-            if tags.removes_attributes || tags.client_attributes && mentions_atone(&payload) =>
+            if tags.removes_attributes || (tags.client_attributes && mentions_atone(&payload)) =>
         {
-            // `long` says of each parameter whether it was sent ahead as long data, and so has no value in this command.
+            // `is_long_data` says of each parameter whether it was sent ahead as long data, and so has no value in this command.
             let unknown = || vec![false; attributes::value_count(&payload)];
-            let long = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
-            sent = attributes::of_execution(&payload, &long);
+            let is_long_data = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
+            sent = attributes::of_execution(&payload, &is_long_data);
             if tags.removes_attributes {
-                plain = attributes::execution_without(&payload, &long);
+                without_attributes = attributes::execution_without(&payload, &is_long_data);
                 // The server would misread a command that cannot be converted.
-                sent = sent.filter(|_| plain.is_some());
+                if without_attributes.is_none() {
+                    sent = None;
+                }
             }
         }
         _ => {}
@@ -112,7 +118,7 @@ pub(crate) async fn read_tags(
 
     // If the attributes stay, the secrets of their xids are masked.
     let masked = || without_secrets_in_attributes(&payload, sent.as_deref()?);
-    let mut command = plain.or_else(masked).map_or(command, Command::new);
+    let mut command = without_attributes.or_else(masked).map_or(command, Command::new);
 
     // Read its comments. Those of a prepared statement were read when it was prepared.
     let mut sql = link.sql_of(&command);
@@ -134,7 +140,7 @@ pub(crate) async fn read_tags(
     // Combine the tags and traces of the comments with those of the attributes. `note_trace` records the trace of the local
     // transaction. A comment's trace is recorded only if the statement has a tag or names `atone`, or the session has an xid.
     let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
-    if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
+    if concerns_atone && let Some(trace) = &carried.traceparent {
         binding.activity().note_trace(trace);
     }
     tags.gateway_trace = carried.traceparent.as_deref().and_then(gateway_trace);
@@ -167,13 +173,14 @@ pub(crate) async fn read_tags(
 
     // Remove a semicolon between a statement and its tag.
     let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
-    match sql.as_ref().filter(|_| is_tagged).and_then(|sql| without_terminator(&command, sql)) {
-        Some(command) => {
-            let sql = link.sql_of(&command);
-            Ok((command, sql))
-        }
-        None => Ok((command, sql)),
+    if is_tagged
+        && let Some(sql) = &sql
+        && let Some(command) = without_terminator(&command, sql)
+    {
+        let sql = link.sql_of(&command);
+        return Ok((command, sql));
     }
+    Ok((command, sql))
 }
 
 /// The payload with the secret of each xid masked that these of its attributes carry, if they carry any.
@@ -196,11 +203,11 @@ pub(crate) async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried
     if sql.is_guessed() && mentions_atone(text) {
         // The settings matter only if a backslash may or may not be an escape: under NO_BACKSLASH_ESCAPES, or as the second byte
         // of a character.
-        let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
+        let without_escapes = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
         let may_be_double_byte = text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\');
         let may_differ = text.contains(&b'\\')
             && (may_be_double_byte
-                || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, other));
+                || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, without_escapes));
         // A statement that names the reserved schema `atone` is refused. Under the real settings that name may be in a string,
         // so they are needed for this too.
         if may_differ || sql.plan.mentions().is_some_and(|mentions| mentions.names_schema) {
@@ -224,10 +231,11 @@ pub(crate) async fn inspect_large(
         // too large is refused only at the execution.
         link.client.fill_to(HEADER + 1 + size_of::<u32>()).await?;
         let is_tagged = !link.statements.carried(&link.client.arrived()[HEADER..]).tags.is_empty();
-        if (is_tagged || binding.joined().is_some())
-            && await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT
-        {
-            return Ok(LargeCommand::Inspected);
+        if is_tagged || binding.joined().is_some() {
+            let (size, _) = await_whole(&mut link.client).await?;
+            if size <= STATEMENT_LIMIT {
+                return Ok(LargeCommand::Inspected);
+            }
         }
     }
     if !executes && !matches!(code, command::QUERY | command::STMT_PREPARE) {
@@ -236,13 +244,8 @@ pub(crate) async fn inspect_large(
     let (size, _) = await_whole(&mut link.client).await?;
     let frames = &link.client.arrived()[..size];
 
-    // A tag may be split by a frame header. So the bytes around each header are searched again, without it.
-    let seam =
-        |at: usize| [&frames[at - SEAM..at], &frames[at + HEADER..size.min(at + HEADER + SEAM)]].concat();
-    let mut boundaries = (0..size).step_by(HEADER + MAX_PAYLOAD).skip(1);
-    let tagged = may_carry_xid(frames)
-        || boundaries.any(|at| may_carry_xid(&seam(at)))
-        || executes && !link.statements.carried(&frames[HEADER..]).tags.is_empty();
+    let was_prepared_with_tag = || executes && !link.statements.carried(&frames[HEADER..]).tags.is_empty();
+    let tagged = frames_may_carry_xid(frames) || was_prepared_with_tag();
 
     // A statement that has an xid must be analysed, and so must one whose account `require_xid` concerns.
     if tagged || binding.joined().is_some() || !matches!(required(link).await?, Required::Nothing) {
@@ -258,6 +261,18 @@ pub(crate) async fn inspect_large(
         return Ok(LargeCommand::Inspected);
     }
     Ok(LargeCommand::Untagged)
+}
+
+/// Whether the frames of a command may have a tag. A frame header may split the tag, so the bytes around each header are searched
+/// again without it.
+fn frames_may_carry_xid(frames: &[u8]) -> bool {
+    let around_header = |at: usize| {
+        let before = &frames[at - SEAM..at];
+        let after = &frames[at + HEADER..frames.len().min(at + HEADER + SEAM)];
+        [before, after].concat()
+    };
+    let mut later_headers = (0..frames.len()).step_by(HEADER + MAX_PAYLOAD).skip(1);
+    may_carry_xid(frames) || later_headers.any(|at| may_carry_xid(&around_header(at)))
 }
 
 /// Overwrites the attributes of a large query that will be streamed, if the server would not understand them.

@@ -107,16 +107,18 @@ async fn query_of_view(
     // query must have no string literal, and no function that may make a string.
     let has_same_collation = shown.text(3).is_some() && shown.text(3) == collation.text(0);
     let sql = link.read_sql(query.as_bytes().to_vec().into());
-    let is_same =
-        is_plain_query(&sql.plan, !has_same_collation) && (has_same_collation || !query.contains('\''));
-    Ok(is_same.then(|| query.to_owned()))
+    let means_the_same =
+        works_as_derived_table(&sql.plan) && (has_same_collation || !may_make_string(&sql.plan, query));
+    Ok(means_the_same.then(|| query.to_owned()))
 }
 
-/// Whether a view's query works as a derived table. `another_collation` says that the view gives the strings that it makes
-/// another collation than the session would.
-fn is_plain_query(query: &Plan, another_collation: bool) -> bool {
-    let Ok(outline) = query.outline() else { return false };
-    let all = outline.cursor();
-    let may_make_string = |at: usize| all.is_call(at) && !all.is(at, WITHOUT_COLLATION);
-    !(all.has(VIEW_WORDS) || another_collation && all.indexes().any(may_make_string))
+fn works_as_derived_table(query: &Plan) -> bool {
+    query.outline().is_ok_and(|outline| !outline.cursor().has(VIEW_WORDS))
+}
+
+/// Whether a query with this `text` may have a string literal, or a function that makes a string.
+fn may_make_string(query: &Plan, text: &str) -> bool {
+    let Ok(outline) = query.outline() else { return true };
+    let tokens = outline.cursor();
+    text.contains('\'') || tokens.indexes().any(|at| tokens.is_call(at) && !tokens.is(at, WITHOUT_COLLATION))
 }

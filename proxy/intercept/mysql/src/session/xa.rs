@@ -19,13 +19,13 @@ use crate::{
 };
 use atone_sql::mysql::analyze::{Class, split};
 
-/// Starts or ends the XA transaction before a statement. `written` says that the transaction may have written outside a global
+/// Starts or ends the XA transaction before a statement. `may_have_written` says that the transaction may have written outside a global
 /// transaction. `Halt::Split` asks the caller to run the parts of a multi-statement one by one.
 pub(crate) async fn follow_xa(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-    written: bool,
+    may_have_written: bool,
 ) -> Result<(), Halt> {
     let command = &statement.command;
     let plan = statement.plan();
@@ -33,14 +33,15 @@ pub(crate) async fn follow_xa(
         return Ok(());
     }
 
-    let open = link.state.in_transaction();
-    if !open {
-        (tx.beginning.has_read, tx.beginning.pinned) = (false, false);
+    let is_in_transaction = link.state.in_transaction();
+    if !is_in_transaction {
+        tx.beginning.has_read = false;
+        tx.beginning.pinned = false;
     }
     // Most statements end here: an autocommit read or write changes nothing in `tx.beginning`, unless SET TRANSACTION has chosen
     // a level for it.
-    let plain = !plan.may_be_multi_statement() && (plan.is_read() || plan.is_write());
-    if plain && link.state.autocommits() && tx.beginning.level.is_none() {
+    let is_one_read_or_write = !plan.may_be_multi_statement() && (plan.is_read() || plan.is_write());
+    if is_one_read_or_write && link.state.autocommits() && tx.beginning.level.is_none() {
         return Ok(());
     }
 
@@ -57,19 +58,29 @@ pub(crate) async fn follow_xa(
         }
         let text = statement.sql.text();
         for part in split(text, plan.mode()).unwrap_or_default() {
-            tx.beginning.note(&link.read_sql(text.slice(part)).plan, open);
+            tx.beginning.note(&link.read_sql(text.slice(part)).plan, is_in_transaction);
         }
         return Ok(());
     }
     let class = &plan.facts().class;
-    start_or_end_xa(link, tx, plan, written).await?;
+    start_or_end_xa(link, tx, plan, may_have_written).await?;
     // The level from SET TRANSACTION holds for one transaction. An autocommit statement that uses a table is that transaction.
-    if link.state.autocommits() && (*class == Class::Write || *class == Class::Read && plan.may_read_table())
-    {
+    let uses_table = *class == Class::Write || (*class == Class::Read && plan.may_read_table());
+    if link.state.autocommits() && uses_table {
         tx.beginning = Beginning::default();
     }
-    tx.beginning.note(plan, open);
+    tx.beginning.note(plan, is_in_transaction);
     Ok(())
+}
+
+/// What a statement means for the XA transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum XaEffect {
+    /// It uses rows, so it must run in the XA transaction.
+    UsesRows,
+    /// It commits the open transaction.
+    Commits,
+    None,
 }
 
 /// Starts the XA transaction before a statement that uses rows, and ends it before one that commits or rolls back.
@@ -77,42 +88,46 @@ async fn start_or_end_xa(
     link: &mut Link,
     tx: &mut Transaction,
     plan: &Plan,
-    written: bool,
+    may_have_written: bool,
 ) -> Result<(), Stop> {
     let Facts { class, kind, .. } = plan.facts();
 
-    // `starts` says that the statement uses rows, and `commits` that it commits the open transaction.
-    let (starts, commits) = match class {
+    let effect = match class {
         // The server refuses ROLLBACK in an XA transaction, so the proxy rolls that back first.
         Class::Rollback(_) if link.server.xa().is_some() => return Ok(tx.roll_back(link).await?),
-        Class::Begin | Class::Commit(_) => (false, true),
+        Class::Begin | Class::Commit(_) => XaEffect::Commits,
         // Turning autocommit on commits the open transaction.
-        Class::Autocommit(on) => (false, *on && !link.state.autocommit()),
-        Class::Write => (true, false),
-        Class::Read | Class::Set => (plan.may_read_table(), false),
+        Class::Autocommit(true) if !link.state.autocommit() => XaEffect::Commits,
+        Class::Write => XaEffect::UsesRows,
+        Class::Read | Class::Set if plan.may_read_table() => XaEffect::UsesRows,
         // A call that carries data, such as `atone_publish`, writes to one of the proxy's tables in this transaction.
-        Class::Control(control) => (control.function.carries_data(), false),
+        Class::Control(control) if control.function.carries_data() => XaEffect::UsesRows,
         // The session has left its global transaction, so DDL is not refused. DDL, LOCK TABLES and other statements that commit
         // implicitly must then end the XA transaction first.
         Class::Unsupported(_) if link.server.xa().is_some() && !tx.binding.is_bound() => {
             let ends = matches!(kind, Kind::Commits(Commits::Perhaps | Commits::AndLock) | Kind::Ddl(_));
-            (false, ends && plan.may_commit())
+            if ends && plan.may_commit() { XaEffect::Commits } else { XaEffect::None }
         }
         // A CALL, a LOAD DATA or a write that cannot be captured runs in an XA branch.
-        Class::Unsupported(_) => (is_never_captured(link.resource.backend.mode(), plan), false),
-        Class::Empty
+        Class::Unsupported(_) if is_never_captured(link.resource.backend.mode(), plan) => XaEffect::UsesRows,
+        Class::Autocommit(_)
+        | Class::Read
+        | Class::Set
+        | Class::Control(_)
+        | Class::Unsupported(_)
+        | Class::Empty
         | Class::Rollback(_)
         | Class::Savepoint(_)
         | Class::RollbackTo(_)
         | Class::Release(_)
-        | Class::Use => (false, false),
+        | Class::Use => XaEffect::None,
     };
 
     // `start_xa` does nothing without an xid, or if the transaction cannot become an XA transaction. A branch that has writes
     // commits through phase one, which ends its XA transaction. Only one without is committed here.
-    if starts && !link.state.autocommits() {
-        start_xa(link, tx, written).await
-    } else if commits && tx.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
+    if effect == XaEffect::UsesRows && !link.state.autocommits() {
+        start_xa(link, tx, may_have_written).await
+    } else if effect == XaEffect::Commits && tx.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
         commit_xa(link, tx).await
     } else {
         Ok(())
@@ -128,9 +143,10 @@ async fn commit_xa(link: &mut Link, tx: &mut Transaction) -> Result<(), Stop> {
         return Err(failure.into());
     }
 
-    // These are `XA END` and `XA COMMIT … ONE PHASE`. The first `false` asks for a commit and not for `XA PREPARE`. The second
-    // says whether the server is MariaDB, which matters only for a prepare.
-    let end = link.server.xa().map(|xa| xa.end(false, false)).unwrap_or_default();
+    // These are `XA END` and `XA COMMIT … ONE PHASE`. The kind of server matters only for a prepare.
+    let prepares = false;
+    let is_mariadb = false;
+    let end = link.server.xa().map(|xa| xa.end(prepares, is_mariadb)).unwrap_or_default();
     let results = link
         .server
         .query_pipelined(&Vec::from_iter(end.split_terminator("; ")))

@@ -143,7 +143,6 @@ const RELAY: Route = Route::Relay(Effect::None);
 
 /// Chooses the stage that runs a statement.
 pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
-    let plan = statement.plan();
     let code = statement.command.code();
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
     match (state.scope, code, &statement.body) {
@@ -182,27 +181,32 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
         (Scope::Local, ..) if !state.checks_writes => RELAY,
         (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
         (Scope::Local, _, Body::Text) if executes || code == command::QUERY => {
-            // If the transaction has writes or table locks, a statement such as COMMIT gets `Inspection::Full` too.
-            match plan.inspection(state.has_writes || state.tables_locked) {
-                // Even a read without a call may reach a function through a view.
-                Inspection::None if state.views_call && plan.is_read() => Route::Read(Effect::None),
-                Inspection::None if plan.may_lock() => Route::LockingRead,
-                Inspection::None => RELAY,
-                Inspection::Calls => Route::Read(Effect::None),
-                Inspection::Full if executes || !plan.may_be_multi_statement() => {
-                    in_local(statement, state, false)
-                }
-                // From here on, the text may be a multi-statement. One that the lexer may misread cannot be split.
-                Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
-                // No statement in the text writes or ends the transaction, except through a function or view. So the text is
-                // relayed whole, unless it uses a function or view that writes or locks.
-                Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
-                    Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
-                }
-                Inspection::Full => in_local(statement, state, true),
-            }
+            inspect_local(statement, state, executes)
         }
         (Scope::Local, ..) => RELAY,
+    }
+}
+
+/// The route of SQL outside a global transaction, where local writes are checked. `is_prepared` says that the command executes a
+/// prepared statement, which is never a multi-statement.
+fn inspect_local(statement: &Statement, state: RouteState<'_>, is_prepared: bool) -> Route {
+    let plan = statement.plan();
+    // If the transaction has writes or table locks, a statement such as COMMIT gets `Inspection::Full` too.
+    match plan.inspection(state.has_writes || state.tables_locked) {
+        // Even a read without a call may reach a function through a view.
+        Inspection::None if state.views_call && plan.is_read() => Route::Read(Effect::None),
+        Inspection::None if plan.may_lock() => Route::LockingRead,
+        Inspection::None => RELAY,
+        Inspection::Calls => Route::Read(Effect::None),
+        Inspection::Full if is_prepared || !plan.may_be_multi_statement() => one_local_statement(plan, state),
+        // From here on, the text may be a multi-statement. One that the lexer may misread cannot be split.
+        Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
+        // No statement in the text writes or ends the transaction, except through a function or view. So the text is relayed whole,
+        // unless it uses a function or view that writes or locks.
+        Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
+            Route::BySideEffect(Box::new([RELAY, local_text_with_semicolon(statement, state)]))
+        }
+        Inspection::Full => local_text_with_semicolon(statement, state),
     }
 }
 
@@ -306,42 +310,54 @@ fn when_aborted(class: &Class, why: &ClientError, call: impl Fn(&Control) -> Rou
     }
 }
 
-/// The route of SQL outside a global transaction, if it needs `Inspection::Full`. `may_split`: it came as text, and has a
-/// semicolon before its end.
-fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Route {
+/// The route of a text outside a global transaction that needs `Inspection::Full`, and has a semicolon before its end.
+fn local_text_with_semicolon(statement: &Statement, state: RouteState<'_>) -> Route {
     let plan = statement.plan();
-    if may_split && let Some(parts) = statement.sql.parts() {
+    if let Some(parts) = statement.sql.parts() {
         return Route::Split(parts);
     }
 
-    // The text is one statement, or it cannot be split, as with a routine whose body has semicolons. Statements that follow such
-    // a definition may write and commit, so they need a fence. Any other text with several statements is checked by table.
-    let defines = may_split && plan.defines_routine();
-    if defines && state.multi_statements && !state.tables_locked && plan.has_more_statements() {
-        return Route::Fenced;
-    } else if may_split && !defines && !plan.ends_plainly() {
-        return Route::Unparsed;
+    // The text cannot be split. Unless it defines a routine, whose body may have semicolons, a text with several statements is
+    // checked by table.
+    if !plan.defines_routine() {
+        return if plan.ends_plainly() { one_local_statement(plan, state) } else { Route::Unparsed };
     }
 
-    // `committing` is the route of a statement that commits and may also evaluate a query. All other kinds return here.
-    let committing = match plan.facts().kind.clone() {
-        Kind::Ddl(taken) => Route::Ddl(taken),
-        // A routine's definition commits, but runs none of its body. That of a trigger concerns a table, and is `Ddl`.
-        _ if defines => Route::CheckAndCommit(Commits::Perhaps),
-        Kind::Commits(how @ (Commits::Perhaps | Commits::AndChain)) => Route::CheckAndCommit(how),
-        Kind::Commits(how) => return Route::CheckAndCommit(how),
-        Kind::Inert => return RELAY,
-        Kind::Read => return Route::Read(Effect::None),
-        // Under LOCK TABLES a write is not captured, but checked by table.
-        Kind::Write if !state.tables_locked => return Route::Write,
-        Kind::Write | Kind::Unparsed => return Route::Unparsed,
-        Kind::Rollback => return Route::Rollback,
-        Kind::Savepoint(savepoint) => return Route::Savepoint(savepoint),
-        Kind::XaEnd => return Route::XaEnd,
-    };
+    // Statements that follow the definition may write and commit, so they need a fence.
+    if state.multi_statements && !state.tables_locked && plan.has_more_statements() {
+        return Route::Fenced;
+    }
 
-    // The statement commits. If it `computes` a query, as CREATE TABLE … AS does, it also commits whatever that locks or writes,
-    // before any check. Then it needs a fence, or under LOCK TABLES a check before it runs.
+    // A routine's definition commits, but runs none of its body. That of a trigger concerns a table, and is `Ddl`.
+    let committing = match &plan.facts().kind {
+        Kind::Ddl(taken) => Route::Ddl(taken.clone()),
+        _ => Route::CheckAndCommit(Commits::Perhaps),
+    };
+    guard_if_it_computes(committing, plan, state)
+}
+
+/// The route of one statement outside a global transaction that needs `Inspection::Full`.
+fn one_local_statement(plan: &Plan, state: RouteState<'_>) -> Route {
+    match plan.facts().kind.clone() {
+        Kind::Ddl(taken) => guard_if_it_computes(Route::Ddl(taken), plan, state),
+        Kind::Commits(how @ (Commits::Perhaps | Commits::AndChain)) => {
+            guard_if_it_computes(Route::CheckAndCommit(how), plan, state)
+        }
+        Kind::Commits(how) => Route::CheckAndCommit(how),
+        Kind::Inert => RELAY,
+        Kind::Read => Route::Read(Effect::None),
+        // Under LOCK TABLES a write is not captured, but checked by table.
+        Kind::Write if !state.tables_locked => Route::Write,
+        Kind::Write | Kind::Unparsed => Route::Unparsed,
+        Kind::Rollback => Route::Rollback,
+        Kind::Savepoint(savepoint) => Route::Savepoint(savepoint),
+        Kind::XaEnd => Route::XaEnd,
+    }
+}
+
+/// The route of a statement that commits, which is usually `committing`. If it `computes` a query, as CREATE TABLE … AS does, it
+/// also commits whatever that locks or writes, before any check. Then it needs a fence, or under LOCK TABLES a check before it runs.
+fn guard_if_it_computes(committing: Route, plan: &Plan, state: RouteState<'_>) -> Route {
     let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
     match plan.computes() {
         false => committing,

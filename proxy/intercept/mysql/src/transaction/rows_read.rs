@@ -35,7 +35,7 @@ use atone_proxy_isolation::{
     table_uses::TableUses,
     writer_wait::{Finding, MissError, RowLocks},
 };
-use atone_sql::stored_code::Searches;
+use atone_sql::{stored_code::Searches, table::Table};
 use std::{sync::Arc, time::Duration};
 
 /// The tables of a read, with its conditions and values.
@@ -121,8 +121,10 @@ impl RowsRead {
         // statement reaches.
         let mut rows = TableUses::default();
         for table in &reached.written {
-            // A schema or a table may have a dot in its name.
-            for (schema, name) in table.match_indices('.').map(|(at, _)| (&table[..at], &table[at + 1..])) {
+            // A schema or a table may have a dot in its name, so each dot is tried as the separator.
+            for (dot, _) in table.match_indices('.') {
+                let schema = &table[..dot];
+                let name = &table[dot + 1..];
                 let lowercase = name.to_lowercase();
                 for search in searches.iter().filter(|search| search.name == lowercase) {
                     let entry = match link.mysql.table(schema, name).await {
@@ -134,10 +136,8 @@ impl RowsRead {
                             continue;
                         }
                     };
-                    let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table))
-                    else {
-                        continue;
-                    };
+                    let Ok(definition) = &entry.table else { continue };
+                    let Some(restriction) = search.on(definition) else { continue };
 
                     // As in `of`, the condition is dropped unless the session may read its columns. That test is needed only if
                     // the table has global locks, since there is no wait to time otherwise.
@@ -188,7 +188,8 @@ impl RowsRead {
         locks: RowLocks,
     ) -> Result<ReadVerdict, End> {
         let finding = self.finding(&link.resource.undecided, xid, window, locks).await;
-        let (read_wait, lock_wait) = (link.resource.rules.read_wait, link.lock_wait());
+        let read_wait = link.resource.rules.read_wait;
+        let lock_wait = link.lock_wait();
         let waited = link.lock_check(xid).await_writers_briefly(finding, read_wait, lock_wait).await;
         ReadVerdict::of(link, waited)
     }
@@ -209,16 +210,17 @@ impl RowsRead {
         boxed(|| Finding::of_read(undecided, &self.rows, &self.literals, xid, window, locks)).await
     }
 
+    /// The read's tables whose use makes InnoDB take a snapshot.
+    pub(crate) fn transactional_tables(&self) -> impl Iterator<Item = &Table> {
+        self.rows.restricted().filter(|rows| !rows.entry.non_transactional).filter_map(Restricted::table)
+    }
+
     /// Whether a reply that begins with these bytes shows that InnoDB has taken the read's snapshot: its first row has a value of one of
     /// the read's tables.
     pub(crate) fn has_snapshot_in(&self, reply: &[u8], capabilities: u32, format: RowFormat) -> bool {
         let is_read = |(schema, name): &(&[u8], &[u8])| {
-            let mut tables = self
-                .rows
-                .restricted()
-                .filter(|rows| !rows.entry.non_transactional)
-                .filter_map(Restricted::table);
-            tables.any(|table| table.schema.as_bytes() == *schema && table.name.as_bytes() == *name)
+            self.transactional_tables()
+                .any(|table| table.schema.as_bytes() == *schema && table.name.as_bytes() == *name)
         };
         tables_of_first_row(reply, capabilities, format).is_some_and(|tables| tables.iter().any(is_read))
     }
@@ -282,8 +284,8 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// A read of these rows that takes no locks, at an isolation level that is not known.
-    pub(crate) fn new(xid: Option<Xid>, rows: RowsRead, calls: bool, repeats: bool) -> Self {
+    /// A read of these rows that takes no locks, calls no functions and cannot be repeated. Its isolation level is not known.
+    pub(crate) fn new(xid: Option<Xid>, rows: RowsRead) -> Self {
         Self {
             xid,
             rows: Arc::new(rows),
@@ -291,9 +293,9 @@ impl Reading {
             level: NamedLevel::Other,
             locks: false,
             nowait: false,
-            calls,
+            calls: false,
             writes: false,
-            repeats,
+            repeats: false,
         }
     }
 

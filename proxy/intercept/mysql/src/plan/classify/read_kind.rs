@@ -36,36 +36,49 @@ const USE_NO_ROWS: &str = "ALTER ANALYZE BACKUP BINLOG CACHE CHANGE CHECK CLONE 
     REVOKE ROLLBACK SAVEPOINT SET SHOW SHUTDOWN SIGNAL START STOP TRUNCATE UNINSTALL UNLOCK USE XA";
 
 /// Classifies a statement by its words. `locks_rows` says that it has a locking clause.
-pub(crate) fn read_kind_of(all: Cursor<'_>, class: &Class, locks_rows: bool, mode: SqlMode) -> ReadKind {
+pub(crate) fn read_kind_of(
+    statement: Cursor<'_>,
+    class: &Class,
+    locks_rows: bool,
+    mode: SqlMode,
+) -> ReadKind {
     if matches!(class, Class::Write | Class::Control(_) | Class::Begin) {
         return ReadKind::Other;
     }
-    let Some(first) = all.indexes().find(|at| !all.is_punct(*at, b'(')) else { return ReadKind::Other };
-    let says = |words: &str| all.indexes().any(|at| all.is(at, words));
+    let Some(first) = statement.indexes().find(|at| !statement.is_punct(*at, b'(')) else {
+        return ReadKind::Other;
+    };
+    let says = |words: &str| statement.indexes().any(|at| statement.is(at, words));
     let has_query = says("SELECT TABLE VALUES");
 
     // The statement does not start with a word, so its form is unknown. If it may return rows, it must not run twice.
-    if all.kind(first) != Some(TokenKind::Word) {
+    if statement.kind(first) != Some(TokenKind::Word) {
         return if has_query { ReadKind::Keeps } else { ReadKind::Other };
     }
 
     // `INSERT(…)` and `REPLACE(…)` are string functions. In a plain read such a word is only a name, as in `r.update`, and in a
     // locking read it is part of `FOR UPDATE`.
-    let begins_write = |at| all.is(at, "UPDATE DELETE") || all.is(at, "INSERT REPLACE") && !all.is_call(at);
-    let has_write = *class != Class::Read && all.indexes().any(begins_write);
-    let read = || if keeps(all) { ReadKind::Keeps } else { ReadKind::Read };
-    let calls_function = || names_in(all.sql(), mode).is_none_or(|names| !names.called.is_empty());
-    match all.spelling(first).to_ascii_uppercase().as_slice() {
+    let begins_write = |at| {
+        statement.is(at, "UPDATE DELETE") || (statement.is(at, "INSERT REPLACE") && !statement.is_call(at))
+    };
+    let has_write = *class != Class::Read && statement.indexes().any(begins_write);
+    let read = || if stores_result(statement) { ReadKind::Keeps } else { ReadKind::Read };
+    let calls_function = || names_in(statement.sql(), mode).is_none_or(|names| !names.called.is_empty());
+    match statement.spelling(first).to_ascii_uppercase().as_slice() {
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" if locks_rows => ReadKind::Locks,
         b"WITH" if has_write && says("UPDATE DELETE") => ReadKind::Copies,
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => read(),
         // EXPLAIN ANALYZE and MariaDB's ANALYZE really run their statement. So does MariaDB's `SET STATEMENT … FOR`.
         b"EXPLAIN" | b"DESC" | b"DESCRIBE" | b"ANALYZE"
-            if says("ANALYZE") && !all.is(first + 1, "TABLE TABLES LOCAL NO_WRITE_TO_BINLOG") =>
+            if says("ANALYZE") && !statement.is(first + 1, "TABLE TABLES LOCAL NO_WRITE_TO_BINLOG") =>
         {
-            if has_write { ReadKind::Copies } else { read() }
+            if has_write {
+                ReadKind::Copies
+            } else {
+                read()
+            }
         }
-        b"SET" if all.is(first + 1, "STATEMENT") && (has_write || says("CALL LOAD EXECUTE")) => {
+        b"SET" if statement.is(first + 1, "STATEMENT") && (has_write || says("CALL LOAD EXECUTE")) => {
             ReadKind::Copies
         }
         b"EXECUTE" => ReadKind::Executes,
@@ -73,38 +86,39 @@ pub(crate) fn read_kind_of(all: Cursor<'_>, class: &Class, locks_rows: bool, mod
         b"HANDLER" if says("READ") => ReadKind::Keeps,
         b"CHECKSUM" => ReadKind::Keeps,
         // A subquery or a function may read tables.
-        b"SET" | b"DO" if has_query || all.indexes().any(|at| all.is_punct(at, b'(')) => ReadKind::Keeps,
+        b"SET" | b"DO" if has_query || statement.indexes().any(|at| statement.is_punct(at, b'(')) => {
+            ReadKind::Keeps
+        }
         b"SHOW" if says("WHERE") && (says("SELECT") || calls_function()) => ReadKind::Keeps,
-        b"CREATE" if fills_table(all) => ReadKind::Copies,
+        b"CREATE" if fills_table(statement) => ReadKind::Copies,
         // `LOAD INDEX` only fills a cache.
-        b"LOAD" if all.is(first + 1, "INDEX") => ReadKind::Other,
-        _ if all.is(first, USE_NO_ROWS) => ReadKind::Other,
+        b"LOAD" if statement.is(first + 1, "INDEX") => ReadKind::Other,
+        _ if statement.is(first, USE_NO_ROWS) => ReadKind::Other,
         // These are CALL, LOAD DATA, a write in a version comment, MariaDB's compound statements, and whatever is unknown.
         _ => ReadKind::Copies,
     }
 }
 
 /// Whether a CREATE makes a table from a query, which may begin with SELECT, TABLE or VALUES.
-fn fills_table(all: Cursor<'_>) -> bool {
+fn fills_table(statement: Cursor<'_>) -> bool {
     // TABLE is at most the fifth word, as in CREATE OR REPLACE TEMPORARY TABLE.
-    let Some(table) = all.indexes().take(5).find(|at| all.is(*at, "TABLE")) else { return false };
-    let rest = all.skip(table + 1);
+    let Some(table) = statement.indexes().take(5).find(|at| statement.is(*at, "TABLE")) else { return false };
+    let definition = statement.skip(table + 1);
 
     // A partition's bounds have `VALUES LESS THAN` or `VALUES IN`.
-    rest.indexes()
-        .any(|at| rest.is(at, "SELECT TABLE") || rest.is(at, "VALUES") && !rest.is(at + 1, "LESS IN"))
+    let begins_values = |at: usize| definition.is(at, "VALUES") && !definition.is(at + 1, "LESS IN");
+    definition.indexes().any(|at| definition.is(at, "SELECT TABLE") || begins_values(at))
 }
 
 /// Whether a read stores its result in variables or files, by INTO or `:=`. Discarding the reply would not undo that.
-fn keeps(all: Cursor<'_>) -> bool {
-    let text = all.sql();
-    let all = all.tokens();
-    let assigns = |two: &[Token]| {
-        two[0].is_punct(text, b':') && two[1].is_punct(text, b'=') && two[0].end == two[1].start
+fn stores_result(statement: Cursor<'_>) -> bool {
+    let text = statement.sql();
+    let tokens = statement.tokens();
+    let is_assignment_sign = |pair: &[Token]| {
+        pair[0].is_punct(text, b':') && pair[1].is_punct(text, b'=') && pair[0].end == pair[1].start
     };
-    all.iter().any(|t| t.is_word(text, "INTO"))
-        || all.windows(2).any(assigns)
-        || all.iter().any(|t| t.text(text) == b":=")
+    tokens.iter().any(|token| token.is_word(text, "INTO") || token.text(text) == b":=")
+        || tokens.windows(2).any(is_assignment_sign)
 }
 
 /// Whether the text definitely reads no table: it is a SELECT without FROM, TABLE or a call of a stored function. A text with a
@@ -112,9 +126,14 @@ fn keeps(all: Cursor<'_>) -> bool {
 /// statements.
 pub(crate) fn reads_nothing(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
-    let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
-    let names = || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());
-    starts_with(text, &["SELECT"]) && plain && !says(b"FROM") && !says(b"TABLE") && names()
+    let lexes_alike_in_every_mode = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
+    let calls_only_built_ins =
+        || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());
+    starts_with(text, &["SELECT"])
+        && lexes_alike_in_every_mode
+        && !says(b"FROM")
+        && !says(b"TABLE")
+        && calls_only_built_ins()
 }
 
 #[cfg(test)]

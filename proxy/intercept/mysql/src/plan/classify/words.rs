@@ -160,7 +160,7 @@ pub(crate) fn computes(text: &[u8], mode: SqlMode) -> bool {
 /// writes, savepoints or table locks.
 pub(crate) fn inspection(text: &[u8], open: bool) -> Inspection {
     let creates = starts_with(text, &["CREATE"]);
-    if may_be_multi_statement(text) || creates && has_read(text) {
+    if may_be_multi_statement(text) || (creates && has_read(text)) {
         return Inspection::Full;
     }
     if is_read(text) {
@@ -177,14 +177,9 @@ pub(crate) fn inspection(text: &[u8], open: bool) -> Inspection {
     };
     let words = skip_comments(text).split(u8::is_ascii_whitespace).filter(|w| !w.is_empty());
     let may_alter = creates && (words.take(DEFINER).any(alters) || mentions(text, b"REFERENCES"));
-    if (starts_with(text, &RELEVANT_AFTER_WRITES) || begins || text.trim_ascii().is_empty())
-        && !open
-        && !may_alter
-    {
-        Inspection::None
-    } else {
-        Inspection::Full
-    }
+    let matters_only_after_writes =
+        starts_with(text, &RELEVANT_AFTER_WRITES) || begins || text.trim_ascii().is_empty();
+    if matters_only_after_writes && !open && !may_alter { Inspection::None } else { Inspection::Full }
 }
 
 /// Whether the statement defines a routine, whose body may contain semicolons.
@@ -202,7 +197,8 @@ pub(crate) fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [_, later @ ..] = parts.as_slice() else { return false };
     let ends = |part: &Range<usize>| starts_with(&text[part.clone()], &["END"]);
-    !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
+    let has_part_after_end = later.last().is_some_and(|last| !ends(last));
+    has_part_after_end || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
 }
 
 /// Whether the text is one statement, followed at most by comments and then a semicolon. Unlike `may_be_multi_statement`, this
