@@ -33,12 +33,10 @@ impl<'a> StoredBranch<'a> {
             Err(_) if !backend.mode().may_prepare() => Vec::new(),
             Err(error) => return Err(error),
         };
-        let of = |is_prepared| move |(xid, id)| Self { backend, xid, id, is_prepared };
-        Ok(prepared
-            .into_iter()
-            .map(of(true))
-            .chain(backend.recorded_branches().await?.into_iter().map(of(false)))
-            .collect())
+        let recorded = backend.recorded_branches().await?;
+        let prepared = prepared.into_iter().map(|(xid, id)| Self { backend, xid, id, is_prepared: true });
+        let recorded = recorded.into_iter().map(|(xid, id)| Self { backend, xid, id, is_prepared: false });
+        Ok(prepared.chain(recorded).collect())
     }
 
     /// What the undo record is bound to. Its signing key was lost with the coordinator's data, so the operator
@@ -50,21 +48,21 @@ impl<'a> StoredBranch<'a> {
     /// Compares the branch's rows with their images, and lists up to `rows` of them, dirty or not.
     #[dyn_future]
     pub async fn inspect(&self, rows: u32) -> Result<Inspection, BackendError> {
-        Ok(inspect(self.backend, self.signer(), Selection { max_rows: rows as usize, has_clean_rows: true })
-            .await?
-            .0)
+        let selection = Selection { max_rows: rows as usize, has_clean_rows: true };
+        let (inspection, _) = inspect(self.backend, self.signer(), selection).await?;
+        Ok(inspection)
     }
 
     /// Undoes it, or returns why that is blocked. `overwrite`: even if its rows have changed since.
     #[dyn_future]
     pub async fn undo(&self, overwrite: bool) -> Result<Option<String>, BackendError> {
-        let (backend, order) =
-            (self.backend, Order::from(if overwrite { Remedy::Restore } else { Remedy::Undo }));
+        let backend = self.backend;
+        let order = Order::from(if overwrite { Remedy::Restore } else { Remedy::Undo });
         if self.is_prepared {
-            // `false` rolls the prepared transaction back.
-            backend.finish_prepared(self.xid, self.id, false).await?;
+            backend.finish_prepared(self.xid, self.id, xa::ROLL_BACK).await?;
         } else {
-            match restore(backend, self.signer(), &order, &mut Turn::default()).await?.0 {
+            let (restored, _) = restore(backend, self.signer(), &order, &mut Turn::default()).await?;
+            match restored {
                 Restored::Blocked(why) => return Ok(Some(why)),
                 Restored::Postponed(why) => return Ok(Some(why.to_owned())),
                 Restored::Done | Restored::DoneBesideWrites(_) => {}

@@ -81,8 +81,8 @@ async fn preview(
     Ok((Reply::Preview(previews), primary))
 }
 
-/// Previews the first of the `remedies` that has no obstacle, or else the last. `left_by_newer` has the rows that the newer branches would
-/// leave, and gets those of this one.
+/// Previews the first of the `remedies` that has no obstacle, or else the last. `left_by_newer` has the rows that the newer
+/// branches would leave, and gets those of this one.
 async fn preview_branch(
     backend: &Backend,
     tx: &mut Tx,

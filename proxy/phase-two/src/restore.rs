@@ -101,7 +101,8 @@ pub(crate) async fn restore(
     let mut method = if is_plain_undo { Method::BatchedIfPossible } else { Method::Stepwise };
     loop {
         let mut tx = backend.begin().await?;
-        let (primary, session) = (tx.primary().clone(), tx.session());
+        let primary = tx.primary().clone();
+        let session = tx.session();
 
         // Two watchers run beside the undo, and matter only if it is slow. The first notes the sessions that block it. The second
         // ends it if other tasks wait for its place.
@@ -109,8 +110,11 @@ pub(crate) async fn restore(
             tokio::time::sleep(LOOK_AFTER).await;
             // The list only explains the delay to operators, so an error leaves it empty.
             let waits = Box::pin(backend.row_lock_waits()).await.unwrap_or_default();
-            blockers
-                .extend(waits.into_iter().filter(|(waiter, _)| *waiter == session).map(|(_, holder)| holder));
+            for (waiter, holder) in waits {
+                if waiter == session {
+                    blockers.push(holder);
+                }
+            }
             std::future::pending().await
         };
         let must_give_way = async {
@@ -207,7 +211,9 @@ async fn undo_without_commit(
 
     // Step 4: mark the record, and keep a lasting account of any rows that others have changed.
     tx.mark_undone(xid, branch).await?;
-    if let Some((summary, rows)) = resolution.as_ref().filter(|_| backend.records_resolutions()) {
+    if let Some((summary, rows)) = &resolution
+        && backend.records_resolutions()
+    {
         Box::pin(backend.record_resolution(tx, (xid, branch), summary, rows)).await?;
     }
     Ok(Attempted::Undone(resolution.map(|(summary, _)| summary)))
@@ -237,7 +243,8 @@ async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Resu
         Ok(read) => read,
         Err(error) => (String::new(), Inspection { trouble: lasting_cause(error)?, ..Inspection::default() }),
     };
-    order.check_digest(|| digest).map(|()| rows)
+    order.check_digest(|| digest)?;
+    Ok(rows)
 }
 
 /// Commits the undo. On PostgreSQL, code that a table's owner has deferred to the commit, such as a constraint trigger, can still
@@ -250,8 +257,12 @@ async fn commit(tx: Tx, summary: Option<Summary>) -> Result<Restored, BackendErr
         Err(error @ BackendError::OwnerCode(..)) => return lasting_cause(error).map(Restored::Blocked),
         Err(error) => return Err(error),
     }
-    let automatic = summary.filter(|summary| summary.remedy == Remedy::Undo);
-    Ok(automatic.map_or(Restored::Done, |summary| Restored::DoneBesideWrites(summary.direct_writes)))
+    match summary {
+        Some(summary) if summary.remedy == Remedy::Undo => {
+            Ok(Restored::DoneBesideWrites(summary.direct_writes))
+        }
+        Some(_) | None => Ok(Restored::Done),
+    }
 }
 
 /// Rolls the undo back. It is blocked if a retry cannot help, and otherwise ends with the error.

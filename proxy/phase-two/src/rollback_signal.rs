@@ -7,9 +7,18 @@ use dashmap::DashMap;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// The number of subscribers and their signal, for each xid that a session is bound to.
+/// A signal for each xid that a session is bound to.
 #[derive(Default)]
-pub struct RollbackSignals(DashMap<Xid, (usize, CancellationToken)>);
+pub struct RollbackSignals {
+    by_xid: DashMap<Xid, SharedSignal>,
+}
+
+/// The signal that all sessions of one xid wait for.
+#[derive(Default)]
+struct SharedSignal {
+    subscribers: usize,
+    signal: CancellationToken,
+}
 
 /// One session's subscription. Dropping it unsubscribes.
 pub struct Subscription {
@@ -21,15 +30,15 @@ pub struct Subscription {
 impl RollbackSignals {
     /// Subscribes a session to the rollback of `xid`.
     pub fn subscribe(self: &Arc<Self>, xid: Xid) -> Subscription {
-        let mut entry = self.0.entry(xid).or_default();
-        entry.0 += 1;
-        Subscription { xid, signal: entry.1.clone(), all: self.clone() }
+        let mut entry = self.by_xid.entry(xid).or_default();
+        entry.subscribers += 1;
+        Subscription { xid, signal: entry.signal.clone(), all: self.clone() }
     }
 
     /// Signals every subscriber of `xid`.
     pub fn roll_back(&self, xid: Xid) {
-        if let Some(entry) = self.0.get(&xid) {
-            entry.1.cancel();
+        if let Some(entry) = self.by_xid.get(&xid) {
+            entry.signal.cancel();
         }
     }
 }
@@ -42,20 +51,20 @@ impl Subscription {
 
     /// Clears the signal, so that the next undo attempt sets it again.
     pub fn acknowledge(&mut self) {
-        let Some(mut entry) = self.all.0.get_mut(&self.xid) else { return };
-        if entry.1.is_cancelled() {
-            entry.1 = CancellationToken::new();
+        let Some(mut entry) = self.all.by_xid.get_mut(&self.xid) else { return };
+        if entry.signal.is_cancelled() {
+            entry.signal = CancellationToken::new();
         }
-        self.signal = entry.1.clone();
+        self.signal = entry.signal.clone();
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        if let Some(mut entry) = self.all.0.get_mut(&self.xid) {
-            entry.0 -= 1;
+        if let Some(mut entry) = self.all.by_xid.get_mut(&self.xid) {
+            entry.subscribers -= 1;
         }
-        self.all.0.remove_if(&self.xid, |_, entry| entry.0 == 0);
+        self.all.by_xid.remove_if(&self.xid, |_, entry| entry.subscribers == 0);
     }
 }
 
@@ -78,8 +87,8 @@ mod tests {
         all.roll_back(xid);
         assert!(one.signal.is_cancelled() && two.signal.is_cancelled());
         drop(one);
-        assert_eq!(all.0.len(), 1);
+        assert_eq!(all.by_xid.len(), 1);
         drop(two);
-        assert!(all.0.is_empty());
+        assert!(all.by_xid.is_empty());
     }
 }

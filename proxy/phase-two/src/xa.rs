@@ -31,7 +31,7 @@ const HEURISTIC: &str = "the prepared transaction was committed outside Atone, a
 
 /// The values for the last argument of `Backend::finish_prepared`. That call does nothing if the branch is not prepared.
 const COMMIT: bool = true;
-const ROLL_BACK: bool = false;
+pub(crate) const ROLL_BACK: bool = false;
 
 /// Finds out whether a branch is prepared. If it is, the result is [`Probe::Committed`], as for a branch with an undo record that
 /// has committed locally. If it is not, this inserts the guard, so it never will be.

@@ -109,7 +109,8 @@ impl Catalog {
         }
 
         // SHOW CREATE TABLE does not show the foreign keys of other tables, so read those again and compare what follows from
-        // them. `add_foreign_keys` handles those on stored columns, and `has_links` checks that the description has those on generated ones.
+        // them. `add_foreign_keys` handles those on stored columns, and `has_links` checks that the description has those on
+        // generated ones.
         let keys = of_table(conn, self.mariadb, table_name).await?;
         let mut now = table.clone();
         add_foreign_keys(&mut now, &keys);

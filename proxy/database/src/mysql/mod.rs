@@ -291,8 +291,8 @@ impl MySql {
         Ok(found)
     }
 
-    /// The names through which a read may write. The cached list is used if it knows the statement's names, unless `must_be_fresh` asks for
-    /// a fresh one. `schema` is the session's default in lower case, if known.
+    /// The names through which a read may write. The cached list is used if it knows the statement's names, unless
+    /// `must_be_fresh` asks for a fresh one. `schema` is the session's default in lower case, if known.
     pub async fn writers(
         &self,
         names: &Names,
@@ -418,10 +418,10 @@ impl MySql {
 
     /// The name of a table whose definition, triggers or foreign keys have changed since its entry was read, if any.
     ///
-    /// The caller has held the tables' locks since `locked_since`. `opened_tables` is the server's count of opened tables, read under those
-    /// locks. Each entry remembers in `confirmed` at which count and version it was last found unchanged. The server must open a
-    /// table again after DDL, so an unchanged count rules DDL out. The tests go from cheap to costly: that count, the schema
-    /// version (see `version`), and then the whole definition.
+    /// The caller has held the tables' locks since `locked_since`. `opened_tables` is the server's count of opened tables, read
+    /// under those locks. Each entry remembers in `confirmed` at which count and version it was last found unchanged. The server
+    /// must open a table again after DDL, so an unchanged count rules DDL out. The tests go from cheap to costly: that count, the
+    /// schema version (see `version`), and then the whole definition.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],

@@ -104,8 +104,9 @@ impl Writers {
         called.chain(possible_views.filter_map(|word| self.missing_view(word, names, schema))).collect()
     }
 
-    /// `None` if this word of a statement names a listed view that the statement can reach. Without a default schema, a view in any
-    /// schema counts. Otherwise it is the word with a dot, as in `.name` or `schema.name`, which tells it from an unknown call.
+    /// `None` if this word of a statement names a listed view that the statement can reach. Without a default schema, a view in
+    /// any schema counts. Otherwise it is the word with a dot, as in `.name` or `schema.name`, which tells it from an unknown
+    /// call.
     fn missing_view(&self, word: &str, names: &Names, schema: Option<&str>) -> Option<String> {
         let schemas_with_view =
             || self.all_views().filter(|(_, view)| view == word).map(|(schema, _)| schema);
@@ -222,8 +223,8 @@ pub(super) async fn read(
 /// A function or view.
 struct StoredObject {
     name: String,
-    /// The names in its body. `None` if the body cannot be read, or has effects of its own. Those are writes, locks, and the use of
-    /// user variables or sequences.
+    /// The names in its body. `None` if the body cannot be read, or has effects of its own. Those are writes, locks, and the use
+    /// of user variables or sequences.
     uses: Option<Names>,
 }
 

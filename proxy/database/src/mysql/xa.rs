@@ -17,17 +17,15 @@ const ROLLED_BACK: u16 = 1402;
 /// session, or if the service account cannot list prepared transactions.
 pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<(), BackendError> {
     let wrap = |source| BackendError::database(name, source);
-    let galera: Option<(String, String)> =
-        conn.query_first("SHOW GLOBAL VARIABLES LIKE 'wsrep_on'").await.map_err(wrap)?;
-    if galera.is_some_and(|(_, value)| is_on(&value)) {
+    let is_galera = is_globally_on(conn, "wsrep_on").await.map_err(wrap)?;
+    if is_galera {
         return Err(BackendError::misconfigured(
             name,
             "Galera does not support XA transactions. Set mode = \"at\"",
         ));
     }
-    let detaches: Option<(String, String)> =
-        conn.query_first("SHOW GLOBAL VARIABLES LIKE 'xa_detach_on_prepare'").await.map_err(wrap)?;
-    if !mariadb && !detaches.is_some_and(|(_, value)| is_on(&value)) {
+    let detaches = is_globally_on(conn, "xa_detach_on_prepare").await.map_err(wrap)?;
+    if !mariadb && !detaches {
         let what = "its mode needs xa_detach_on_prepare = ON, which is the default from MySQL 8.0.29 on. Turn it on, \
             or set mode = \"at\"";
         return Err(BackendError::misconfigured(name, what));
@@ -43,6 +41,13 @@ pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<
         }
         listed => listed.map(drop).map_err(wrap),
     }
+}
+
+/// Whether the server has this global variable, and has it turned on.
+async fn is_globally_on(conn: &mut Conn, variable: &str) -> Result<bool, Error> {
+    let row: Option<(String, String)> =
+        conn.query_first(format!("SHOW GLOBAL VARIABLES LIKE '{variable}'")).await?;
+    Ok(row.is_some_and(|(_, value)| is_on(&value)))
 }
 
 /// What `doctor` says about XA branches on this server.
@@ -67,16 +72,19 @@ pub(super) fn diagnose_xa(name: &str, settings: &ServerSettings) -> [Finding; 2]
 /// The names in `XA RECOVER`. One that the proxy cannot have made is returned as an empty string.
 async fn names(conn: &mut Conn) -> Result<Vec<String>, Error> {
     let rows: Vec<(i64, u64, u64, Vec<u8>)> = conn.query("XA RECOVER").await?;
-    // A name with another format id or a branch qualifier is not the one that we would finish.
-    let name = |(format, _, qualifier, data): (i64, u64, u64, Vec<u8>)| {
-        String::from_utf8(data).ok().filter(|_| (format, qualifier) == (1, 0)).unwrap_or_default()
-    };
-    Ok(rows.into_iter().map(name).collect())
+    let mut names = Vec::new();
+    for (format_id, _, qualifier_length, data) in rows {
+        // The proxy's names have the default format id, and no branch qualifier.
+        let may_be_ours = format_id == 1 && qualifier_length == 0;
+        names.push(if may_be_ours { String::from_utf8(data).unwrap_or_default() } else { String::new() });
+    }
+    Ok(names)
 }
 
 impl MySql {
     pub(crate) async fn check_xa(&self) -> Result<(), BackendError> {
-        check(&mut self.query_connection().await?.0, &self.name, self.mariadb).await
+        let (mut conn, _) = self.query_connection().await?;
+        check(&mut conn, &self.name, self.mariadb).await
     }
 
     /// The names of all prepared transactions, and the server's identity.
@@ -94,9 +102,12 @@ impl MySql {
         let code = if let Error::Server(error) = &error { error.code } else { 0 };
 
         // These errors suggest that the transaction is gone. It may also still belong to its session, so check the list.
-        let absent = code == UNKNOWN || code == ROLLED_BACK && verb == "ROLLBACK";
-        if absent && !names(&mut conn).await.map_err(|e| self.wrap(e))?.iter().any(|listed| listed == name) {
-            return Ok(primary);
+        let seems_gone = code == UNKNOWN || (code == ROLLED_BACK && verb == "ROLLBACK");
+        if seems_gone {
+            let prepared = names(&mut conn).await.map_err(|e| self.wrap(e))?;
+            if !prepared.iter().any(|listed| listed == name) {
+                return Ok(primary);
+            }
         }
         Err(self.wrap(error))
     }
