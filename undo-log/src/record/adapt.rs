@@ -24,26 +24,28 @@ impl UndoRecord {
         // Find each recorded column in the table, with the conversion of its values. In `conversions`, `None` stands for a column
         // that is left out, and `Some(Conversion::None)` for one whose values stay as they are.
         let shape = &self.tables[at];
-        let (mut used, mut conversions) = (Vec::new(), Vec::new());
-        for then in &shape.columns {
-            let changed = || format!("column {} was changed or dropped", then.name);
-            let place = now.columns.iter().position(|column| column.name == then.name);
-            used.extend(place);
-            conversions.push(match place {
-                Some(place) => Some(
-                    Conversion::between(&then.kind, &now.columns[place].kind, now.storage(place))
-                        .ok_or_else(changed)?,
-                ),
+        let mut used = Vec::new();
+        let mut conversions = Vec::new();
+        for recorded in &shape.columns {
+            let changed = || format!("column {} was changed or dropped", recorded.name);
+            match now.columns.iter().position(|column| column.name == recorded.name) {
+                Some(place) => {
+                    let conversion =
+                        Conversion::between(&recorded.kind, &now.columns[place].kind, now.storage(place));
+                    used.push(place);
+                    conversions.push(Some(conversion.ok_or_else(changed)?));
+                }
                 // In a table without a key, the whole row is the key, so no column can be left out.
-                None if dropped == Dropped::Skip && !shape.key.is_empty() => None,
+                None if dropped == Dropped::Skip && !shape.key.is_empty() => conversions.push(None),
                 None => return Err(changed()),
-            });
+            }
         }
 
         // The row key must have the same columns.
-        let key =
+        let recorded_key =
             shape.key.iter().map(|column| shape.columns.get(*column as usize).map(|column| &column.name));
-        if !key.eq(now.key.parts.iter().map(|part| Some(&now.columns[part.column].name))) {
+        let current_key = now.key.parts.iter().map(|part| Some(&now.columns[part.column].name));
+        if !recorded_key.eq(current_key) {
             return Err("its key was changed".into());
         }
 
@@ -54,26 +56,38 @@ impl UndoRecord {
         }
 
         // Convert the images, and the keys whose integers have become wider.
-        let of_key: Vec<Conversion> =
+        let key_conversions: Vec<Conversion> =
             shape.key.iter().filter_map(|column| conversions[*column as usize]).collect();
-        let convert = |row: &mut Row| {
-            let values = std::mem::take(&mut row.0).into_iter().zip(&conversions);
-            row.0 = values
-                .filter_map(|(value, how)| how.map(|how| value.map(|value| how.apply(value.into()).into())))
-                .collect();
-        };
-        let changes =
-            self.changes.iter_mut().filter(|change| self.rows[change.row as usize].table as usize == at);
-        changes.filter_map(|change| change.before.as_mut()).for_each(convert);
+        let has_wider_key = key_conversions.iter().any(|how| matches!(how, Conversion::Integer(_)));
+        for change in &mut self.changes {
+            if self.rows[change.row as usize].table as usize == at
+                && let Some(before) = &mut change.before
+            {
+                convert_image(before, &conversions);
+            }
+        }
         for row in self.rows.iter_mut().filter(|row| row.table as usize == at) {
-            row.after.iter_mut().for_each(convert);
-            if of_key.iter().any(|how| matches!(how, Conversion::Integer(_))) {
-                widen_key(row, &of_key);
+            if let Some(after) = &mut row.after {
+                convert_image(after, &conversions);
+            }
+            if has_wider_key {
+                widen_key(row, &key_conversions);
             }
         }
         self.tables[at] = Shape::of(&now.project(&used)).into();
         Ok(used)
     }
+}
+
+/// Converts each value of an image, and drops those of the columns without a conversion.
+fn convert_image(image: &mut Row, conversions: &[Option<Conversion>]) {
+    let values = std::mem::take(&mut image.0).into_iter().zip(conversions);
+    image.0 = values
+        .filter_map(|(value, conversion)| {
+            let conversion = (*conversion)?;
+            Some(value.map(|value| conversion.apply(value.into()).into()))
+        })
+        .collect();
 }
 
 /// Converts a row's key values and its *canonical* key, which is the bytes by which keys are compared. `conversions` has one
@@ -83,10 +97,9 @@ fn widen_key(row: &mut RowEntry, conversions: &[Conversion]) {
     let mut widened = Vec::new();
     let mut rest = row.canonical.as_slice();
     for (value, how) in row.key.iter_mut().zip(conversions) {
-        let split = rest
-            .split_first_chunk()
-            .and_then(|(length, rest)| rest.split_at_checked(u32::from_be_bytes(*length) as usize));
-        let Some((part, after)) = split else { break };
+        let Some((length, after_length)) = rest.split_first_chunk() else { break };
+        let length = u32::from_be_bytes(*length) as usize;
+        let Some((part, after)) = after_length.split_at_checked(length) else { break };
         let part = how.apply(part.to_vec());
         widened.extend((part.len() as u32).to_be_bytes().into_iter().chain(part));
         *value = how.apply(value.to_vec()).into();

@@ -28,28 +28,7 @@ pub fn merged<'s>(table: &Table, steps: &[&'s Step<'_>]) -> Option<Statement<'s>
     } else if table.is_keyless() {
         return None;
     } else {
-        let changes = |column: usize| from.iter().zip(&to).any(|(from, to)| from.0[column] != to.0[column]);
-
-        // MySQL updates by an upsert, which must conflict with no row but its own. That is not certain if a unique column
-        // changes, or if the table has a unique index on an expression, which is a `derived` key that does not belong to a
-        // foreign key.
-        let may_conflict =
-            || table.derived.iter().any(|index| !index.links()) || unique_columns(table).any(changes);
-
-        // The statement writes the same columns in every row. A JSON value that the branch has left alone may have types that its
-        // image lacks, so it must not be written.
-        let keeps = |column: usize| from.iter().zip(&to).any(|(from, to)| from.0[column] == to.0[column]);
-        let rewrites_json = (0..table.columns.len())
-            .any(|at| table.columns[at].kind == ColumnKind::Json && changes(at) && keeps(at));
-
-        // The statement finds each row by its key, so it cannot change a key either.
-        if rewrites_json
-            || table.key.parts.iter().any(|part| changes(part.column))
-            || !is_postgres && may_conflict()
-        {
-            return None;
-        }
-        let changed = (0..table.columns.len()).filter(|column| changes(*column)).collect();
+        let changed = columns_to_update(table, &from, &to, is_postgres)?;
         Many::Update(to, changed)
     };
     if is_postgres {
@@ -57,4 +36,37 @@ pub fn merged<'s>(table: &Table, steps: &[&'s Step<'_>]) -> Option<Statement<'s>
     } else {
         mysql::statement_for_many(table, &many).map(Statement::from)
     }
+}
+
+/// The columns that one UPDATE must assign to take each row of `from` to its image in `to`. `None` if one statement cannot do
+/// that safely.
+fn columns_to_update(table: &Table, from: &[&Row], to: &[&Row], is_postgres: bool) -> Option<Vec<usize>> {
+    let changes_in_some_row =
+        |column: usize| from.iter().zip(to).any(|(from, to)| from.0[column] != to.0[column]);
+    let stays_in_some_row =
+        |column: usize| from.iter().zip(to).any(|(from, to)| from.0[column] == to.0[column]);
+
+    // The statement writes the same columns in every row. A JSON value that the branch has left alone may have types that its
+    // image lacks, so it must not be written.
+    let rewrites_json = (0..table.columns.len()).any(|at| {
+        table.columns[at].kind == ColumnKind::Json && changes_in_some_row(at) && stays_in_some_row(at)
+    });
+    if rewrites_json {
+        return None;
+    }
+
+    // The statement finds each row by its key, so it cannot change a key.
+    if table.key.parts.iter().any(|part| changes_in_some_row(part.column)) {
+        return None;
+    }
+
+    // MySQL updates by an upsert, which must conflict with no row but its own. That is not certain if a unique column changes,
+    // or if the table has a unique index on an expression.
+    if !is_postgres {
+        let has_unique_expression = table.derived.iter().any(|index| !index.links());
+        if has_unique_expression || unique_columns(table).any(changes_in_some_row) {
+            return None;
+        }
+    }
+    Some((0..table.columns.len()).filter(|column| changes_in_some_row(*column)).collect())
 }

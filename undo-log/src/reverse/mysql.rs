@@ -26,23 +26,18 @@ pub(crate) fn statement(
     let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
 
     // A row without a key is found by all its values, and only one of its copies is written.
-    let key = || match from.filter(|_| table.is_keyless()) {
-        Some(row) => is_row(table, "", row).map(|row| row + " LIMIT 1").ok_or_else(damaged),
-        None => where_key(table, &row_entry.key).ok_or_else(damaged),
+    let finds_row = || match from {
+        Some(row) if table.is_keyless() => {
+            is_row(table, "", row).map(|condition| condition + " LIMIT 1").ok_or_else(damaged)
+        }
+        _ => where_key(table, &row_entry.key).ok_or_else(damaged),
     };
-    let literal = |column: &Column, value: &Option<Datum>| match value {
-        None => Ok("NULL".to_owned()),
-        Some(value) => column.kind.literal(value).ok_or_else(damaged),
-    };
-    let values = |row: &Row| -> Result<Vec<String>, String> {
-        table.columns.iter().zip(&row.0).map(|(c, v)| literal(c, v)).collect()
-    };
-    let names = || table.columns.iter().map(|c| identifier(&c.name));
     Ok(match (from, to) {
-        (_, None) => format!("DELETE FROM {target} WHERE {}", key()?),
+        (_, None) => format!("DELETE FROM {target} WHERE {}", finds_row()?),
         (None, Some(to)) => {
-            let names: Vec<String> = names().collect();
-            format!("INSERT INTO {target} ({}) VALUES ({})", names.join(", "), values(to)?.join(", "))
+            let names: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
+            let values = row_literals(table, to).ok_or_else(damaged)?;
+            format!("INSERT INTO {target} ({}) VALUES {values}", names.join(", "))
         }
         // Unchanged columns are omitted, except temporal ones: if the UPDATE did not assign them, ON UPDATE CURRENT_TIMESTAMP
         // would overwrite the old value.
@@ -50,12 +45,27 @@ pub(crate) fn statement(
             let mut pairs = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {
                 if is_timed(column) || from.0[at] != to.0[at] {
-                    pairs.push(format!("{} = {}", identifier(&column.name), literal(column, &to.0[at])?));
+                    let value = literal(column, to.0[at].as_ref()).ok_or_else(damaged)?;
+                    pairs.push(format!("{} = {value}", identifier(&column.name)));
                 }
             }
-            format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), key()?)
+            format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), finds_row()?)
         }
     })
+}
+
+/// A value of the column as a literal. `None` if it does not match the column's type.
+fn literal(column: &Column, value: Option<&Datum>) -> Option<String> {
+    match value {
+        Some(value) => column.kind.literal(value),
+        None => Some("NULL".to_owned()),
+    }
+}
+
+/// A row as an element of VALUES, such as `(1, NULL)`. `None` if a value does not match its column's type.
+fn row_literals(table: &Table, row: &Row) -> Option<String> {
+    let literals = table.columns.iter().zip(&row.0).map(|(column, value)| literal(column, value.as_ref()));
+    Some(format!("({})", literals.collect::<Option<Vec<_>>>()?.join(", ")))
 }
 
 /// The UPDATE that sets these `columns` to their values in `row`. It matches nothing if the stored row already equals `row`.
@@ -69,14 +79,11 @@ pub(crate) fn rewrite(
     columns: &BTreeSet<usize>,
 ) -> Option<String> {
     let mut pairs = Vec::new();
-    for (at, column) in
-        table.columns.iter().enumerate().filter(|(at, column)| columns.contains(at) || is_timed(column))
-    {
-        let literal = match &row.0[at] {
-            Some(value) => column.kind.literal(value)?,
-            None => "NULL".to_owned(),
-        };
-        pairs.push(format!("{} = {literal}", identifier(&column.name)));
+    for (at, column) in table.columns.iter().enumerate() {
+        if columns.contains(&at) || is_timed(column) {
+            let value = literal(column, row.0[at].as_ref())?;
+            pairs.push(format!("{} = {value}", identifier(&column.name)));
+        }
     }
     Some(format!(
         "UPDATE {}.{} SET {} WHERE {} AND ({}) IS NOT TRUE",
@@ -97,15 +104,8 @@ fn is_timed(column: &Column) -> bool {
 pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<String> {
     let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
     let names: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
-    let values = |row: &&Row| {
-        let literals = table.columns.iter().zip(&row.0).map(|(column, value)| match value {
-            None => Some("NULL".to_owned()),
-            Some(value) => column.kind.literal(value),
-        });
-        Some(format!("({})", literals.collect::<Option<Vec<_>>>()?.join(", ")))
-    };
     let insert = |rows: &[&Row]| {
-        let rows: Vec<String> = rows.iter().map(values).collect::<Option<_>>()?;
+        let rows: Vec<String> = rows.iter().map(|row| row_literals(table, row)).collect::<Option<_>>()?;
         Some(format!("INSERT INTO {target} ({}) VALUES {}", names.join(", "), rows.join(", ")))
     };
     match many {
@@ -147,14 +147,15 @@ fn delete_copies(table: &Table, target: &str, rows: &[&Row]) -> Option<String> {
     let mut counts = Vec::new();
     let mut cases = Vec::new();
     for (at, (row, count)) in copies.into_iter().enumerate() {
-        let left = format!("@atone_copies_{at}");
-        counts.push(format!("{left} = {count}"));
-        cases.push(format!("WHEN {} THEN ({left} := {left} - {one})", is_row(table, "", row)?));
+        let variable = format!("@atone_copies_{at}");
+        counts.push(format!("{variable} = {count}"));
+        cases.push(format!("WHEN {} THEN ({variable} := {variable} - {one})", is_row(table, "", row)?));
     }
 
     // The scope is a coarse condition that lists the values which these rows have in some columns. It lets the server use an
-    // index, and rejects most other rows cheaply. `|_| false` says that no column must be left out of it.
-    let scope = Scope::around(table, rows.iter().copied(), |_| false)?.condition(table);
+    // index, and rejects most other rows cheaply.
+    let omits_column = |_| false;
+    let scope = Scope::around(table, rows.iter().copied(), omits_column)?.condition(table);
     Some(format!(
         "SET {}; DELETE FROM {target} WHERE {scope} AND CASE {} ELSE -1 END >= 0 LIMIT {}",
         counts.join(", "),

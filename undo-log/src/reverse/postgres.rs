@@ -58,14 +58,10 @@ pub(crate) fn statement<'r>(
 /// One statement that writes many rows, such as `UPDATE stock t SET n = v.column2 FROM (VALUES …) v WHERE t.item = v.column1`.
 /// `None` if a column has no PostgreSQL type.
 pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<Statement<'r>> {
-    let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
+    let mut values = Values { table, params: Vec::new() };
+    let target = target(table);
     let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();
-    // The list of values is `v`, and its first columns are the key. `same` is the condition that joins it to the table `t`.
-    let same = key.iter().zip(1..).map(|(column, place)| {
-        let column = &table.columns[*column];
-        format!("t.{} {} v.column{place}", quote(&column.name), equals_for(column))
-    });
-    let same = same.collect::<Vec<_>>().join(" AND ");
+    let keys_match = join_condition(table, &key);
     let sql = match many {
         Many::Insert(rows) => values.insert(rows).ok()?,
         Many::Delete(rows) if table.is_keyless() => {
@@ -81,21 +77,29 @@ pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<S
             )
         }
         Many::Delete(rows) => {
-            format!("DELETE FROM {target} t USING ({}) v WHERE {same}", values.list(rows, &key).ok()?)
+            format!("DELETE FROM {target} t USING ({}) v WHERE {keys_match}", values.list(rows, &key).ok()?)
         }
         Many::Update(rows, changed) => {
             // In `v`, the changed columns follow the key's. Its column names count from 1.
-            let pairs = changed.iter().zip(key.len() + 1..);
-            let pairs =
-                pairs.map(|(at, place)| format!("{} = v.column{place}", quote(&table.columns[*at].name)));
+            let mut assignments = Vec::new();
+            for (column, place) in changed.iter().zip(key.len() + 1..) {
+                assignments.push(format!("{} = v.column{place}", quote(&table.columns[*column].name)));
+            }
             let list = values.list(rows, &[key.as_slice(), changed].concat()).ok()?;
-            format!(
-                "UPDATE {target} t SET {} FROM ({list}) v WHERE {same}",
-                pairs.collect::<Vec<_>>().join(", ")
-            )
+            format!("UPDATE {target} t SET {} FROM ({list}) v WHERE {keys_match}", assignments.join(", "))
         }
     };
     Some(Statement { sql, params: values.params })
+}
+
+/// The condition that joins the table `t` to the list of values `v`, whose first columns are those of the `key`.
+fn join_condition(table: &Table, key: &[usize]) -> String {
+    let mut equalities = Vec::new();
+    for (column, place) in key.iter().zip(1..) {
+        let column = &table.columns[*column];
+        equalities.push(format!("t.{} {} v.column{place}", quote(&column.name), equals_for(column)));
+    }
+    equalities.join(" AND ")
 }
 
 /// The `=` operator of the column's type. That of an extension is schema-qualified.
@@ -164,9 +168,9 @@ impl<'r> Values<'_, 'r> {
         let table = self.table;
         for (part, value) in table.key.parts.iter().zip(&row_entry.key) {
             let column = &table.columns[part.column];
-            let same = equals_for(column);
+            let operator = equals_for(column);
             let value = self.add(part.column, Some(value))?;
-            conditions.push(format!("{} {same} {value}", quote(&column.name)));
+            conditions.push(format!("{} {operator} {value}", quote(&column.name)));
         }
         Ok(conditions.join(" AND "))
     }

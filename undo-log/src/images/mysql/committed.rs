@@ -275,8 +275,8 @@ fn is_safe_as_expression(table: &Table, column: &ReadColumn<'_>, context: ReadCo
     widest_use(table, column, context).is_some_and(|widest| column.used <= widest)
 }
 
-/// The select item for a column, with its committed value in each of the `rows` whose update has changed it. A column that no row has
-/// changed stays a plain column. `keys` has the key of each row.
+/// The select item for a column, with its committed value in each of the `rows` whose update has changed it. A column that no row
+/// has changed stays a plain column. `keys` has the key of each row.
 fn column_with_old_values(
     table: &Table,
     column: &ReadColumn<'_>,

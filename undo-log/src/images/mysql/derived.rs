@@ -59,21 +59,24 @@ pub(super) fn canonical<'w>(
     answers: &mut impl Iterator<Item = &'w Option<Datum>>,
 ) -> Option<Canonical> {
     // All of the key's results are taken even after a NULL, so that the caller's next key starts at its own.
-    let (mut bytes, mut complete) = (KeyBytes::new(), true);
+    let mut bytes = KeyBytes::new();
+    let mut has_null = false;
     for (part, value) in index.parts.iter().zip(answers.by_ref()) {
         let Some(value) = value else {
-            complete = false;
+            has_null = true;
             continue;
         };
         match &part.kind {
-            // The other side of the foreign key may be a stored column, and both sides must give the same lock key. `true`
-            // chooses the encoding that they share.
+            // The other side of the foreign key may be a stored column, and both sides must give the same lock key.
             Some(kind) if index.links() => push_part(&mut bytes, kind, value, Compared::AcrossForeignKey),
             _ => bytes.push_value(value),
         }
     }
     let shown = String::from_utf8_lossy(answers.next()?.as_deref().unwrap_or_default()).into();
-    complete.then(|| Canonical::new(&index.name, &bytes, super::key_parts::cut(shown)))
+    if has_null {
+        return None;
+    }
+    Some(Canonical::new(&index.name, &bytes, super::key_parts::cut(shown)))
 }
 
 #[cfg(test)]

@@ -49,26 +49,34 @@ pub fn keys_of_join(
         }
     }
 
-    // Choose the locking clause.
-    let mut lock = "FOR UPDATE".to_owned();
-    let sources = write.join.iter().flat_map(|join| &join.sources);
-    let (written, read): (Vec<_>, Vec<_>) =
-        sources.partition(|source| targets.iter().any(|t| t.0 == *source));
-    if by_table {
-        let names =
-            |all: Vec<&Source>| all.iter().map(|s| &sql[s.reference.clone()]).collect::<Vec<_>>().join(", ");
-        // Without OF, the clause would also cover a JSON_TABLE, which MySQL refuses.
-        lock = format!("FOR UPDATE OF {}", names(written));
-        if !read.is_empty() {
-            lock = format!("{lock} FOR SHARE OF {}", names(read));
-        }
-    }
+    let lock = if by_table { lock_by_table(sql, write, targets) } else { "FOR UPDATE".to_owned() };
     let part = |part| splice(sql, part, write, params);
-    let (with, tail) = (with_clause(sql, write, params), write.tail.clone().map(part).unwrap_or_default());
+    let with = with_clause(sql, write, params);
+    let tail = write.tail.clone().map(part).unwrap_or_default();
 
     // `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`.
     let limit = if write.limit.is_none() { ALL_ROWS } else { "" };
     format!("{with}SELECT {} FROM {} {tail}\n{limit} {lock}", list.join(", "), part(write.target.clone()))
+}
+
+/// The clause that locks the targets exclusively, and the other tables in shared mode. It names each table, because a clause
+/// without OF would also cover a JSON_TABLE, which MySQL refuses.
+fn lock_by_table(sql: &str, write: &Write, targets: &[(&Source, &Table)]) -> String {
+    let mut written = Vec::new();
+    let mut read = Vec::new();
+    for source in write.join.iter().flat_map(|join| &join.sources) {
+        let name = &sql[source.reference.clone()];
+        if targets.iter().any(|(target, _)| *target == source) {
+            written.push(name);
+        } else {
+            read.push(name);
+        }
+    }
+    let mut clause = format!("FOR UPDATE OF {}", written.join(", "));
+    if !read.is_empty() {
+        clause += &format!(" FOR SHARE OF {}", read.join(", "));
+    }
+    clause
 }
 
 /// The statement, restricted to these rows of its targets, which must have keys. `None` if a key value is damaged. Each of the
@@ -84,7 +92,11 @@ pub fn join_on_rows(
     // it has either.
     let tail = write.tail.clone().unwrap_or(sql.len()..sql.len());
     let end = write.order.as_ref().map(|order| order.start).or(write.limit).unwrap_or(tail.end);
-    let mut conditions = Vec::from_iter((end > tail.start).then(|| part(tail.start + "WHERE".len()..end)));
+    let mut conditions = Vec::new();
+    let has_where = end > tail.start;
+    if has_where {
+        conditions.push(part(tail.start + "WHERE".len()..end));
+    }
     for (source, table, rows) in targets {
         let qualifier = format!("{}.", &sql[source.reference.clone()]);
         let listed = rows_condition(table, &qualifier, rows.iter().map(|row| &row.row))?;

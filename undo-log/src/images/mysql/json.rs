@@ -12,14 +12,23 @@ use std::fmt::Write as _;
 /// A double keeps this many decimal digits.
 const DOUBLE_DIGITS: usize = 15;
 
+/// One step of the path from a document's root to a value in it.
+enum PathStep<'t> {
+    /// A position in an array.
+    Index(usize),
+    /// A key of an object, with its quotes.
+    Key(&'t str),
+}
+
 /// The expression that rebuilds a value from the text that the server prints for it. `None` if the text is malformed, or has no
 /// part that looks like a decimal or a datetime.
 pub(super) fn with_types(text: &str) -> Option<String> {
     let string = |text: &str| format!("CONVERT({} USING utf8mb4)", hex(text.as_bytes()));
-    // The steps from the root to the current token: `Ok` is an array index, and `Err` is an object key in quotes. `typed`
-    // collects the pairs of a path and a value for JSON_REPLACE.
-    let mut path: Vec<Result<usize, &str>> = Vec::new();
-    let (mut typed, mut rest) = (String::new(), text);
+    // The way from the root to the current token.
+    let mut path: Vec<PathStep<'_>> = Vec::new();
+    // The arguments of JSON_REPLACE: a path and a value for each token that has a type.
+    let mut replacements = String::new();
+    let mut rest = text;
     while let Some(first) = rest.chars().next() {
         // Take the next token: a string, a number, or one other character.
         let length = match first {
@@ -32,23 +41,39 @@ pub(super) fn with_types(text: &str) -> Option<String> {
 
         // Keep `path` up to date. A comma advances an array's index, and a string before a colon is an object's key.
         match first {
-            '[' => path.push(Ok(0)),
-            '{' => path.push(Err("")),
-            ']' | '}' => drop(path.pop()?),
-            ',' => *path.last_mut()? = path.last()?.map(|index| index + 1),
-            '"' if rest.starts_with(':') => *path.last_mut()? = Err(token),
+            '[' => path.push(PathStep::Index(0)),
+            '{' => path.push(PathStep::Key("")),
+            ']' | '}' => {
+                path.pop()?;
+            }
+            ',' => {
+                if let PathStep::Index(index) = path.last_mut()? {
+                    *index += 1;
+                }
+            }
+            '"' if rest.starts_with(':') => *path.last_mut()? = PathStep::Key(token),
             _ => {
                 let Some(value) = typed_value(token) else { continue };
-                let step = |step: &Result<usize, &str>| match step {
-                    Ok(index) => format!("[{index}]"),
-                    Err(key) => format!(".{key}"),
-                };
-                let steps: String = path.iter().map(step).collect();
-                let _ = write!(typed, ", {}, {value}", string(&format!("${steps}")));
+                let _ = write!(replacements, ", {}, {value}", string(&path_expression(&path)));
             }
         }
     }
-    (!typed.is_empty()).then(|| format!("JSON_REPLACE(CAST({} AS JSON){typed})", string(text)))
+    if replacements.is_empty() {
+        return None;
+    }
+    Some(format!("JSON_REPLACE(CAST({} AS JSON){replacements})", string(text)))
+}
+
+/// A path as MySQL writes it, such as `$."items"[2]`.
+fn path_expression(path: &[PathStep<'_>]) -> String {
+    let mut expression = "$".to_owned();
+    for step in path {
+        let _ = match step {
+            PathStep::Index(index) => write!(expression, "[{index}]"),
+            PathStep::Key(key) => write!(expression, ".{key}"),
+        };
+    }
+    expression
 }
 
 /// The length in bytes of the JSON string at the start of `text`, with its quotes. `None` if it is not closed.
@@ -70,16 +95,19 @@ fn typed_value(token: &str) -> Option<String> {
         return Some(format!("TIMESTAMP'{}'", token.trim_matches('"')));
     }
     let (whole, fraction) = token.strip_prefix('-').unwrap_or(token).split_once('.')?;
-    let digits = whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
+    if !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
     // A double is printed in its shortest form, with ".0" if it is whole. So a number is a decimal if it has trailing zeros, as
     // `1.50` has, or more digits than a double would print.
-    let shortest = || {
+    let prints_like_a_double = || {
         let double = token.parse::<f64>().map(|double| double.to_string());
         double.is_ok_and(|double| double == token.strip_suffix(".0").unwrap_or(token))
     };
-    let padded = fraction.len() > 1 && fraction.ends_with('0');
-    (digits && (padded || whole.len() + fraction.len() > DOUBLE_DIGITS && !shortest()))
-        .then(|| token.to_owned())
+    let has_trailing_zeros = fraction.len() > 1 && fraction.ends_with('0');
+    let has_many_digits = whole.len() + fraction.len() > DOUBLE_DIGITS;
+    let is_decimal = has_trailing_zeros || (has_many_digits && !prints_like_a_double());
+    is_decimal.then(|| token.to_owned())
 }
 
 #[cfg(test)]

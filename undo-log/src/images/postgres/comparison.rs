@@ -42,8 +42,8 @@ pub enum Form {
 }
 
 impl Form {
-    /// The form of a built-in base type. None if equal values may differ in an unknown way. `has_equal_bytes` says that the server reports
-    /// equal values of this type to have equal bytes.
+    /// The form of a built-in base type. None if equal values may differ in an unknown way. `has_equal_bytes` says that the
+    /// server reports equal values of this type to have equal bytes.
     pub fn of_base(oid: u32, has_equal_bytes: bool) -> Option<Self> {
         match oid {
             // The OIDs of `numeric`, of `real` and `double precision`, of `character`, of `interval` and of `jsonb`.

@@ -514,8 +514,8 @@ struct StoredValues {
 fn listed_constants(outline: &Outline<'_>, block: &Block, class: &Class) -> BTreeMap<String, Vec<Constant>> {
     let mut conditions = BTreeMap::new();
 
-    // Find the table's alias or name in the text, such as `o` in `UPDATE orders o`. There is none for a read that locks rows inside
-    // a subquery in FROM.
+    // Find the table's alias or name in the text, such as `o` in `UPDATE orders o`. There is none for a read that locks rows
+    // inside a subquery in FROM.
     let name_bytes = match class {
         Class::Write(write) => &write.reference,
         Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {

@@ -55,10 +55,12 @@ pub fn rewrite_write(write: &Write, sql: &str, columns: Columns, keys: Option<&K
     let before = sent("\"atone old\"", keys);
     // The old row needs a `WITH (OLD AS …)` directly after RETURNING, so it is available only in a clause that the proxy adds.
     // Only a write that assigns columns has an old row that differs from the returned one.
-    let (clause, old) = match (write.returning, columns.old_rows && !write.assigned.is_empty()) {
-        (true, _) => (",", "''"),
-        (false, false) => (" RETURNING", "''"),
-        (false, true) => (" RETURNING WITH (OLD AS \"atone old\")", before.as_str()),
+    let (clause, old) = if write.returning {
+        (",", "''")
+    } else if columns.old_rows && !write.assigned.is_empty() {
+        (" RETURNING WITH (OLD AS \"atone old\")", before.as_str())
+    } else {
+        (" RETURNING", "''")
     };
     let added = format!("{clause} {table}, {row}.tableoid::pg_catalog.text, {}, {old}", sent(row, keys));
     Rewrite { edits: vec![(write.end..write.end, added)], ends_with_edit: true }
@@ -72,21 +74,23 @@ pub fn rewrite_locking_read(
     extra: Columns,
     keys: &[Option<KeyParts<'_>>],
 ) -> Rewrite {
-    let (mut columns, mut edits) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut edits = Vec::new();
     for (at, (table, reference)) in read.tables.iter().enumerate() {
-        let (name, row) = (&sql[table.clone()], &sql[reference.clone()]);
-        let oid = format!("{row}.tableoid::pg_catalog.text");
-        let image = sent(row, keys.get(at).and_then(Option::as_ref));
+        let name = &sql[table.clone()];
+        let row = &sql[reference.clone()];
+        let mut oid = format!("{row}.tableoid::pg_catalog.text");
+        let mut image = sent(row, keys.get(at).and_then(Option::as_ref));
         // The columns of a table inside a derived table are computed there, and passed out under an alias.
-        let (oid, image) = match read.derived.as_ref().filter(|derived| at < derived.tables) {
-            None => (oid, image),
-            Some(Derived { alias, from, .. }) => {
-                let inner = format!(", {oid} AS \"atone oid {at}\", {image} AS \"atone row {at}\" ");
-                edits.push((*from..*from, inner));
-                let alias = &sql[alias.clone()];
-                (format!("{alias}.\"atone oid {at}\""), format!("{alias}.\"atone row {at}\""))
-            }
-        };
+        if let Some(Derived { alias, from, tables, .. }) = &read.derived
+            && at < *tables
+        {
+            let inner = format!(", {oid} AS \"atone oid {at}\", {image} AS \"atone row {at}\" ");
+            edits.push((*from..*from, inner));
+            let alias = &sql[alias.clone()];
+            oid = format!("{alias}.\"atone oid {at}\"");
+            image = format!("{alias}.\"atone row {at}\"");
+        }
         // Without an alias, a column is named after its type or function, and ORDER BY could take it for one of the client's.
         let values = [extra.named_table(name), oid, image, "''".to_owned()];
         columns.extend(values.map(|value| format!("{value} AS \"atone column\"")));

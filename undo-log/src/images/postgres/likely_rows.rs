@@ -12,7 +12,7 @@ use super::{
     layout::{integer, target},
 };
 use atone_sql::postgres::quote;
-use atone_sql::table::{Captured, ColumnKind, Key, Table};
+use atone_sql::table::{Captured, ColumnKind, Key, KeyPart, Table};
 use std::collections::BTreeSet;
 
 /// The most values of each type that are remembered.
@@ -137,14 +137,15 @@ impl MentionedValues {
     /// A query for the positions of the rows whose `key` consists of mentioned values. `None` if no values are remembered for the
     /// type of the key's first column, so that its index could not be used.
     fn rows_by(&self, table: &Table, key: &Key) -> Option<String> {
-        let columns = key.parts.iter().map(|part| &table.columns[part.column]);
-        let conditions = Vec::from_iter(columns.map(|column| {
+        let condition_on = |part: &KeyPart| {
+            let column = &table.columns[part.column];
             let values = self.array_for(&column.kind)?;
             Some(format!("{} OPERATOR(pg_catalog.=) ANY ({values})", quote(&column.name)))
-        }));
+        };
+        let (first, later) = key.parts.split_first()?;
+        let mut conditions = vec![condition_on(first)?];
         // A later column whose type has no remembered values gets no condition.
-        conditions.first()?.as_ref()?;
-        let conditions = Vec::from_iter(conditions.into_iter().flatten());
+        conditions.extend(later.iter().filter_map(condition_on));
         Some(format!("SELECT ctid FROM {} WHERE {}", target(table), conditions.join(" AND ")))
     }
 }
@@ -181,9 +182,9 @@ pub fn likely_rows<'v>(
     // The rows with the greatest keys, and those in the last pages.
     if let Some(Newest { rows, pages }) = newest {
         let first_column = table.key.parts.first().map(|part| &table.columns[part.column]);
-        let ascending = first_column
-            .filter(|column| type_name(&column.kind).is_some_and(|name| ASCENDING.contains(&name)));
-        if let Some(column) = ascending {
+        if let Some(column) = first_column
+            && usually_ascends(&column.kind)
+        {
             let name = quote(&column.name);
             queries.push(format!("(SELECT ctid FROM {} ORDER BY {name} DESC LIMIT {rows})", target(table)));
         }
@@ -206,7 +207,11 @@ pub fn likely_rows<'v>(
 /// Whether the greatest keys of a table are likely to be those of its newest rows.
 pub fn has_ascending_key(table: &Table) -> bool {
     let [part] = &table.key.parts[..] else { return false };
-    type_name(&table.columns[part.column].kind).is_some_and(|name| ASCENDING.contains(&name))
+    usually_ascends(&table.columns[part.column].kind)
+}
+
+fn usually_ascends(kind: &ColumnKind) -> bool {
+    type_name(kind).is_some_and(|name| ASCENDING.contains(&name))
 }
 
 /// Whether the column `names` of a write's condition include a whole primary or unique key that `likely_rows` can search by.
