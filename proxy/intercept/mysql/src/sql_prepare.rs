@@ -29,8 +29,8 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     // Lex the text as the server will, which may depend on settings such as NO_BACKSLASH_ESCAPES.
     let sql = Box::pin(link.certain_sql(sql)).await?;
 
-    // `prepared_text` is the statement's text, if that is one string literal. If the PREPARE itself cannot be read, it may have redefined
-    // any name.
+    // `prepared_text` is the statement's text, if that is one string literal. If the PREPARE itself cannot be read, it may have
+    // redefined any name.
     match sql.plan.prepares().filter(|_| sql.is_readable()) {
         Some((name, prepared_text)) => {
             // The text counts as known only under the settings that it is prepared with. A connection pool sends USE or SET

@@ -16,7 +16,7 @@ use super::{
     global::write_in_global,
     isolation::{Rerun, Restart, refuse_stale_save},
     link::{End, Link},
-    local::{admit_unchecked, run_unparsed, write_in_local},
+    local::{Treat, admit_unchecked, run_unparsed, write_in_local},
     plan::{Plan, Scope},
     reserve::{Reserved, await_ddl, fail_wait, keep_written, reserve_write},
     statement::{Statement, WriteInput},
@@ -53,9 +53,9 @@ pub(crate) async fn run_write(
     }
 
     // A client that tracks its transaction's state would see any query of the proxy in it. So its write is not captured, and is
-    // checked by table instead. `false` keeps the proxy from rewriting its text.
+    // checked by table instead.
     if scope == Scope::Local && link.state.is_tracked() && !link.state.autocommits() {
-        return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
+        return Box::pin(run_unparsed(link, tx, statement, Treat::AsOpaque, rerun)).await;
     }
 
     // The capture may append its own queries, so a final semicolon must go.
@@ -74,22 +74,25 @@ pub(crate) async fn run_write(
     // Wait for its rows. `reserved` says whether it has got them at once, after a wait, or not at all.
     let mut reserved = reserve(link, tx, &input).await?;
     if is_first_run && reserved == Reserved::AtOnce && has_overtaken_ddl(link, tx, statement.plan()) {
-        // The write has no row lock yet, so it gives up its reservations by keeping none of them. It waits for the DDL as a
-        // writer (`true`), and reserves again.
+        // The write has no row lock yet, so it gives up its reservations by keeping none of them. It waits for the DDL, and
+        // reserves again.
         tx.reservations.keep(None, Locks::default());
-        Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
+        let may_write = true;
+        Box::pin(await_ddl(link, tx, statement.plan(), may_write)).await?;
         reserved = boxed(|| reserve(link, tx, &input)).await?;
     }
 
-    // After `Refused`, the client has its error. Otherwise the write must not overwrite a commit that one of the session's reads
-    // has not seen, which would be a *stale save*.
     if reserved == Reserved::Refused {
+        // The client has its error.
         return Ok(Attempt::Answered);
-    } else if let Err(error) = refuse_stale_save(link, tx, statement).await {
+    }
+
+    // The write must not overwrite a commit that one of the session's reads has not seen, which would be a *stale save*.
+    if let Err(error) = refuse_stale_save(link, tx, statement).await {
         return Box::pin(fail_wait(link, tx, error)).await.map(|()| Attempt::Answered);
     }
-    if let Some(confirmed) =
-        link.settings.current().filter(|confirmed| !Arc::ptr_eq(confirmed, &input.settings))
+    if let Some(confirmed) = link.settings.current()
+        && !Arc::ptr_eq(confirmed, &input.settings)
     {
         // The wait has queried the settings, which may differ from the predicted ones.
         input = WriteInput::new(link, statement, confirmed.clone());

@@ -4,8 +4,8 @@
 //! a locking read finds all children.
 //!
 //! Those rows are added to the statement's *watch* (`super::watch`): the rows that are read before and after it, and compared.
-//! `watch.tables` has one element for each table, with its rows `before` and `after` the statement. A `Captured` is a row image with
-//! its lock keys. A `Reference` is a foreign key, with the `child` table's schema and name, and pairs of child and parent
+//! `watch.tables` has one element for each table, with its rows `before` and `after` the statement. A `Captured` is a row image
+//! with its lock keys. A `Reference` is a foreign key, with the `child` table's schema and name, and pairs of child and parent
 //! `columns`.
 //!
 //! A `RowEffect` says what may happen to a row: whether it is deleted, and which columns change. Its `cascades` lists the foreign

@@ -116,8 +116,8 @@ pub(crate) async fn add_late_rows(
     let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
     rows.retain(|row| known.insert(row.key.bytes.clone()));
 
-    // Find the before images of the rows that were not watched. `existence` has each row that the branch has written, and whether it
-    // has left that row in place.
+    // Find the before images of the rows that were not watched. `existence` has each row that the branch has written, and whether
+    // it has left that row in place.
     let existence = branch.existence(&entry.name);
     let unwatched = || rows.iter().filter(|row| !watched.has(row));
     let left_by_branch = unwatched().filter(|row| existence.get(&*row.key.bytes) == Some(&true));

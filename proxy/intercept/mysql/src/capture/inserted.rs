@@ -213,8 +213,8 @@ async fn compare_inserted(
         add_late_rows(link, branch, &mut watch.tables[0], moved?).await?;
     }
 
-    // `known_writes` is set only with IGNORE, which may skip any row. It is the exact number of inserts and updates: 2 for the reply
-    // `Records: 3 Duplicates: 1`.
+    // `known_writes` is set only with IGNORE, which may skip any row. It is the exact number of inserts and updates: 2 for the
+    // reply `Records: 3 Duplicates: 1`.
     let known_writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
     // Without a unique key nothing conflicts.
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
@@ -285,9 +285,9 @@ async fn compare_inserted(
     let found_rows = link.server.counts_matched();
     let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).ok_or_else(not_found)?;
 
-    // `count_proves_capture` means that the count alone proves the capture complete. With CLIENT_FOUND_ROWS or REPLACE, an unchanged row
-    // counts too. The count then cannot tell a row that was written unchanged from one that was written elsewhere, so each of the
-    // statement's rows must show as a difference.
+    // `count_proves_capture` means that the count alone proves the capture complete. With CLIENT_FOUND_ROWS or REPLACE, an
+    // unchanged row counts too. The count then cannot tell a row that was written unchanged from one that was written elsewhere,
+    // so each of the statement's rows must show as a difference.
     let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
     let count_proves_capture = unexplained == 0 && (differing == tally.rows || !counts_unchanged);
 

@@ -40,59 +40,56 @@ const STOP_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Job { plan, statement: Statement { command, .. }, autocommit, .. } = job;
 
-    // If the session's settings are not known, a leading query reads them. The `None` says that it has no predicted settings to
-    // confirm.
+    // If the session's settings are not known, a leading query reads them.
     let reads_settings = link.settings.current().is_none();
-    let ours = leading_queries(job, reads_settings.then(|| settings_query(link, None)));
-    if ours.is_empty() {
+    let predicted_settings = None;
+    let own_queries = leading_queries(job, reads_settings.then(|| settings_query(link, predicted_settings)));
+    if own_queries.is_empty() {
         return KeyedOutcome::of(plan, Vec::new(), link.server.run(command).await?, None);
     }
     // A session with `autocommit = 0` gets no latch before the first statement of a transaction. No transaction is open yet, so a
     // latch would bar the write. None is needed either, because nothing commits by itself there.
     let latches = if autocommit || link.state.in_transaction() { LATCHES } else { 0 };
 
-    // `after` has the queries that read the keys again after the write, if that is needed. `before` has the leading queries.
-    let after = keys_after(link, job);
-    let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
+    let key_queries_after = keys_after(link, job);
+    let mut queries_before: Vec<&str> = own_queries.iter().map(String::as_str).collect();
 
-    // The proxy's queries overwrite FOUND_ROWS(). So add a query that saves the client's value, if that is needed. `found` is its
-    // position.
-    let found = link.server.found.add_query(&mut before);
-    let leading = link.server.frames_of(&[&before[..], &[LATCH; LATCHES][..latches]].concat());
-    let trailing = trailing_queries(&link.server, after.as_deref());
+    // The proxy's queries overwrite FOUND_ROWS(). So add a query that saves the client's value, if that is needed.
+    let found_rows_at = link.server.found.add_query(&mut queries_before);
+    let leading = link.server.frames_of(&[&queries_before[..], &[LATCH; LATCHES][..latches]].concat());
+    let trailing = trailing_queries(&link.server, key_queries_after.as_deref());
     link.server.send_between(&leading, command, &trailing).await?;
 
     // Read the results in the order in which the commands were sent. The settings come first, or second if there is a BEGIN,
     // which only an `autocommit` write has.
-    let mut results = link.server.results(before.len()).await?;
-    let found = found.map(|at| results.remove(at));
+    let mut results = link.server.results(queries_before.len()).await?;
+    let found_rows = found_rows_at.map(|at| results.remove(at));
     if reads_settings {
         store_settings(link, &results.remove(usize::from(autocommit)));
     }
-    // `failed` is the first error of the leading queries, but a kill or a time limit (`STOPPED`) ranks last. Those end only one
+    // Take the first error of the leading queries, but a kill or a time limit (`STOPPED`) ranks last. Those end only one
     // query, while a later error, such as a deadlock, may have ended the transaction.
     let errors = results.iter().filter_map(QueryResult::error);
-    let failed = errors.min_by_key(|error| STOPPED.contains(&error.code)).cloned();
+    let leading_error = errors.min_by_key(|error| STOPPED.contains(&error.code)).cloned();
 
     // If a leading query has timed out on a row lock, the write is now waiting for the same row a second time. So it is
     // interrupted.
     let interrupted =
-        failed.as_ref().is_some_and(|error| error.code == TIMED_OUT) && stop_waiting(link).await;
-    let latched = link.server.results(latches).await?;
+        leading_error.as_ref().is_some_and(|error| error.code == TIMED_OUT) && stop_waiting(link).await;
+    let latch_results = link.server.results(latches).await?;
 
-    // `own` is the result of the write itself, and `behind` has those of the trailing queries.
-    let own = link.server.single_result().await?;
-    if let QueryResult::Error(error) = &own
+    let write_result = link.server.single_result().await?;
+    if let QueryResult::Error(error) = &write_result
         && error.code == TOO_LARGE
     {
         // The packet exceeded `max_allowed_packet`, so the server has closed the connection. No further results follow.
         return Ok(KeyedOutcome::Failed(error.clone(), None));
     }
-    let behind = trailing_results(&mut link.server, after).await?;
-    if let Some(found) = found {
+    let behind = trailing_results(&mut link.server, key_queries_after).await?;
+    if let Some(found_rows) = found_rows {
         // The leading FOUND_ROWS() query has the client's value. The trailing one has counted the rows of the proxy's own
         // queries.
-        link.server.found.queried_first(&found);
+        link.server.found.queried_first(&found_rows);
     }
     if interrupted {
         // The interrupt may have missed the statement. A ping absorbs it.
@@ -100,8 +97,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     }
 
     // A latch that has succeeded shows that no transaction was open, and has barred the write.
-    let barred = latched.iter().any(|result| matches!(result, QueryResult::Ok(..)));
-    match (own, failed) {
+    let barred = latch_results.iter().any(|result| matches!(result, QueryResult::Ok(..)));
+    match (write_result, leading_error) {
         // No transaction is open after the write, so it has committed: the latches were killed too.
         (QueryResult::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
             log_unchecked_commit(&link.resource);
@@ -125,7 +122,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
         }
         // The proxy's query failed, and the client's statement would have hit the same error. The write's own error comes only
         // from the latch or the interrupt, so the client gets the first one. `raise_again` makes SHOW WARNINGS return it too.
-        (QueryResult::Error(error), Some(first)) if barred || interrupted && error.code == INTERRUPTED => {
+        (QueryResult::Error(error), Some(first)) if barred || (interrupted && error.code == INTERRUPTED) => {
             if barred && !autocommit {
                 // The latch would also apply to the client's next statement.
                 link.server.roll_back().await?;
@@ -134,7 +131,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             Ok(KeyedOutcome::Failed(first, None))
         }
         // The write has failed with an error of its own, or has returned rows.
-        (own, _) => KeyedOutcome::of(plan, Vec::new(), own, behind),
+        (write_result, _) => KeyedOutcome::of(plan, Vec::new(), write_result, behind),
     }
 }
 

@@ -82,8 +82,8 @@ pub(crate) async fn first_queries_with_image(
     Ok(results)
 }
 
-/// Runs the write itself, or the `rewritten` text in its place. `may_generate_keys` says that the server may generate keys. If the plan
-/// needs the step, a query for it is sent just before an unchanged write.
+/// Runs the write itself, or the `rewritten` text in its place. `may_generate_keys` says that the server may generate keys. If
+/// the plan needs the step, a query for it is sent just before an unchanged write.
 pub(crate) async fn send_write(
     link: &mut Link,
     job: Job<'_>,

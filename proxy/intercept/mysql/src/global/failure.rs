@@ -45,9 +45,9 @@ pub(crate) async fn stop_write(
     stopped: WriteError,
     autocommit: bool,
 ) -> Result<Attempt, End> {
-    // Choose the client's error. `server_error_code` is its code if the error is the server's own, either for one of the proxy's queries
-    // (`Server`) or for the write itself (`Failed`). `deadlock_handled` gives an error if the proxy has interrupted the statement
-    // as a deadlock victim. That replaces the server's, and aborts the transaction.
+    // Choose the client's error. `server_error_code` is its code if the error is the server's own, either for one of the proxy's
+    // queries (`Server`) or for the write itself (`Failed`). `deadlock_handled` gives an error if the proxy has interrupted the
+    // statement as a deadlock victim. That replaces the server's, and aborts the transaction.
     let (payload, server_error_code) = match (stopped, link.server.interrupts.deadlock_handled()) {
         (WriteError::End(end), _) => return Err(end),
         (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),

@@ -204,8 +204,9 @@ async fn enlist(link: &Link, plan: &RunPlan) {
     }
 }
 
-/// Handles a write that has no plan for its capture, for the reason `reason`. A join that changes only temporary tables is relayed. A
-/// write that cannot be captured runs in an XA branch, if the database's mode allows that. Otherwise the client gets an error.
+/// Handles a write that has no plan for its capture, for this `reason`. A join that changes only temporary tables is
+/// relayed. A write that cannot be captured runs in an XA branch, if the database's mode allows that. Otherwise the client gets
+/// an error.
 pub(crate) async fn refuse_unplanned(
     link: &mut Link,
     tx: &mut Transaction,

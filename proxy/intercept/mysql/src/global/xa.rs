@@ -27,22 +27,23 @@ pub(crate) async fn start_xa(
     let state = &link.state;
     let autocommit = link.state.autocommits();
 
-    // Nothing changes if it is an XA transaction of this xid already, has been aborted, is read-only, or runs under LOCK TABLES.
-    if link.server.xa().is_some_and(|xa| xa.xid == xid)
-        || state.aborted().is_some()
-        || state.read_only()
-        || state.tables_locked()
-    {
+    let is_started = link.server.xa().is_some_and(|xa| xa.xid == xid);
+    if is_started || state.aborted().is_some() || state.read_only() || state.tables_locked() {
         return Ok(());
     }
 
     // A restart would lose the transaction's writes, its locks and the protection of its reads. `pinned` says that it has done
     // something that a new beginning would lose, such as a write or a locking read.
     let written = tx.branch.is_some() || has_local_writes;
-    if !autocommit && (written || tx.beginning.pinned || reads_are_protected(&mut link.server, tx).await?) {
+    let has_something_to_lose =
+        !autocommit && (written || tx.beginning.pinned || reads_are_protected(&mut link.server, tx).await?);
+    if has_something_to_lose {
         // An ordinary transaction stays as it is. An open XA transaction has another xid in its name, so the statement is
         // refused.
-        return link.server.xa().map_or(Ok(()), |_| Err(ClientError::misuse(ALREADY_WRITTEN).into()));
+        return match link.server.xa() {
+            None => Ok(()),
+            Some(_) => Err(ClientError::misuse(ALREADY_WRITTEN).into()),
+        };
     }
 
     // An open XA transaction of another xid has nothing to lose here, and is rolled back.
@@ -61,8 +62,11 @@ pub(crate) async fn start_xa(
         statements.extend(tx.beginning.level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));
     }
     statements.push(format!("XA START {name}"));
-    let savepoints = tx.beginning.savepoints.iter().filter(|_| !autocommit);
-    statements.extend(savepoints.map(|name| format!("SAVEPOINT {}", identifier(name))));
+    if !autocommit {
+        for savepoint in &tx.beginning.savepoints {
+            statements.push(format!("SAVEPOINT {}", identifier(savepoint)));
+        }
+    }
     link.server.xa_started(OpenXa { xid, branch, name });
     // The proxy may take a transaction's first statement back with ROLLBACK, as it does for SKIP LOCKED. That must not happen in
     // an XA transaction, so the proxy forgets how this transaction began.
@@ -84,13 +88,16 @@ async fn reads_are_protected(server: &mut ServerConnection, tx: &Transaction) ->
         return Ok(false);
     }
     let QueryResult::Rows(rows) = server.query_one(ISOLATION).await? else { return Ok(true) };
-    let has =
+    let session_has_value =
         |value: &str| rows.iter().any(|row| row.get(1).and_then(Option::as_deref) == Some(value.as_bytes()));
-    let is =
-        |level: &str| tx.beginning.level.map_or_else(|| has(&level.replace(' ', "-")), |own| own == level);
+    let has_level = |level: &str| match tx.beginning.level {
+        Some(own) => own == level,
+        None => session_has_value(&level.replace(' ', "-")),
+    };
 
-    // The value `ON` is that of MariaDB's `innodb_snapshot_isolation`.
-    Ok(is("SERIALIZABLE") || is("REPEATABLE READ") && has("ON"))
+    // Of the queried variables, only MariaDB's `innodb_snapshot_isolation` can be `ON`.
+    let has_snapshot_isolation = session_has_value("ON");
+    Ok(has_level("SERIALIZABLE") || (has_level("REPEATABLE READ") && has_snapshot_isolation))
 }
 
 /// Updates the session's status flags from the results of the proxy's own statements. After an error the local transaction is

@@ -103,14 +103,14 @@ pub(crate) async fn authenticate(
         return refuse(client, error::reserved_schema()).await;
     }
 
-    // Make `own`, the copy of the response that the server gets, and start TLS with the server if necessary. The flags in
+    // Make the copy of the response that the server gets, and start TLS with the server if necessary. The flags in
     // `NOT_RELAYED` are removed. They include compression, which ends at the proxy.
     let attributes = answer.capabilities & QUERY_ATTRIBUTES != 0;
     // Some clients set flags that were not offered. The server uses the intersection.
     answer.capabilities &= greeting.capabilities() & !NOT_RELAYED;
-    let mut own = reply.payload.to_vec();
-    let compression = strip_unrelayed(&mut own, greeting.capabilities());
-    let mut database = match negotiate_tls(frontend, database, &greeting, &mut own).await {
+    let mut response = reply.payload.to_vec();
+    let compression = strip_unrelayed(&mut response, greeting.capabilities());
+    let mut database = match negotiate_tls(frontend, database, &greeting, &mut response).await {
         Ok(database) => database,
         Err(cause) => {
             let resource = frontend.resource.backend.name();
@@ -129,7 +129,8 @@ pub(crate) async fn authenticate(
     }
 
     // The greeting has the sequence id 0, and a TLS request has taken 1.
-    let (request, to_database) = frames(&own, if database.is_tls() { 2 } else { 1 });
+    let response_sequence = if database.is_tls() { 2 } else { 1 };
+    let (request, to_database) = frames(&response, response_sequence);
     let exchange = AuthExchange {
         frontend,
         origin,
@@ -140,7 +141,7 @@ pub(crate) async fn authenticate(
         capabilities: answer.capabilities,
         method: &mut method,
     };
-    match exchange.run(&request, &own[FIXED_PART..]).await? {
+    match exchange.run(&request, &response[FIXED_PART..]).await? {
         AuthOutcome::Accepted(status) => {
             if let Some(algorithm) = compression {
                 client.compress(algorithm)?;

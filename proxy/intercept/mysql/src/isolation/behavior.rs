@@ -122,8 +122,8 @@ impl Behavior {
         // Find its trace. An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock.
         let writes_its_only_table = || (is("UPDATE") || is("DELETE")) && names_one_table(plan);
         let has_locking_read = plan.may_lock() && !writes_its_only_table();
-        // It may lock a row exclusively and leave it unchanged, without its reply showing that. A locking read does so, and so may an
-        // UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY UPDATE.
+        // It may lock a row exclusively and leave it unchanged, without its reply showing that. A locking read does so, and so
+        // may an UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY UPDATE.
         let may_leave_rows_unseen =
             has_locking_read || inner.contains("update") || has(&["replace", "duplicate"]);
         // An UPDATE may store the values that a row has. A DELETE may have that word from a FOR UPDATE of its own rows.

@@ -44,10 +44,11 @@ impl From<End> for LockFailure {
 pub(crate) fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
     let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
-    *(match read.plan.locking.exclusive {
-        true => &mut wanted.locks.exclusive,
-        false => &mut wanted.locks.shared,
-    }) = keys;
+    if read.plan.locking.exclusive {
+        wanted.locks.exclusive = keys;
+    } else {
+        wanted.locks.shared = keys;
+    }
     wanted
 }
 
@@ -73,9 +74,10 @@ pub(crate) async fn lock_rows(
 
     // `added_at` is set if the read itself is to identify its row. Only one BEGIN is sent, even if the read with added columns
     // fails and the key query follows it.
-    let mut begins = autocommit;
+    let mut needs_begin = autocommit;
     if let Some(at) = read.added_at {
-        if std::mem::take(&mut begins) {
+        if needs_begin {
+            needs_begin = false;
             let result = link.server.query_one(BEGIN).await.map_err(End::Broken)?;
             note_begin(link, result)?;
         }
@@ -83,7 +85,7 @@ pub(crate) async fn lock_rows(
             return Ok(taken);
         }
     }
-    let keys = query_keys(link, read, read.keys(passed), begins).await?;
+    let keys = query_keys(link, read, read.keys(passed), needs_begin).await?;
     identify(link, read, keys, LockedRows::default(), max_rows)
 }
 
@@ -105,10 +107,10 @@ async fn read_once(
     };
     let Statement { command, sql, .. } = read.statement;
 
-    // `count` is the number of added columns.
-    let count = mysql_images::widths_of_keys(table);
+    let added_count = mysql_images::widths_of_keys(table);
     let (reply, rows) =
-        match read_with_added_columns(link, command, sql.text(), at, columns, count, autocommit).await? {
+        match read_with_added_columns(link, command, sql.text(), at, columns, added_count, autocommit).await?
+        {
             ExtendedRead::Rows(reply, rows) => (reply, rows),
             // `LOCKED` lists the errors that a key query would meet too, such as a lock wait timeout, a deadlock or a kill.
             ExtendedRead::Failed(error) if LOCKED.contains(&error.code) => {
@@ -142,7 +144,9 @@ pub(crate) async fn try_lock_rows(
     max_rows: Option<usize>,
 ) -> Result<Option<LockedRows>, LockFailure> {
     link.server.found.will_be_replaced();
-    match query_keys(link, read, read.keys(&[]).map(KeyQuery::without_wait), false).await? {
+    let query = read.keys(&[]).map(KeyQuery::without_wait);
+    let needs_begin = false;
+    match query_keys(link, read, query, needs_begin).await? {
         Some(QueryResult::Error(error)) if error.code == LOCK_NOWAIT => Ok(None),
         keys => identify(link, read, keys, LockedRows::default(), max_rows).map(Some),
     }
@@ -166,7 +170,8 @@ fn identify(
         Some(QueryResult::TooMany) => {
             // The result has exceeded the limit of the proxy's own queries. The rows are unknown, so their tables count as a
             // whole.
-            (taken.whole, taken.count) = (read.names(), u64::MAX);
+            taken.whole = read.names();
+            taken.count = u64::MAX;
             Vec::new()
         }
         Some(QueryResult::Ok(..)) | None => return Err(End::Done.into()),
@@ -178,19 +183,21 @@ fn identify(
     for mut row in rows {
         let mut places = vec![None; tables.len()];
         for ((entry, table), place) in tables.iter().zip(&mut places) {
-            let behind = row.split_off(mysql_images::widths_of_keys(table).min(row.len()));
-            let own = std::mem::replace(&mut row, behind);
+            let later_tables = row.split_off(mysql_images::widths_of_keys(table).min(row.len()));
+            let key_columns = std::mem::replace(&mut row, later_tables);
             // An outer join found no row in this table.
-            if own.iter().all(Option::is_none) {
+            if key_columns.iter().all(Option::is_none) {
                 continue;
             }
-            match mysql_images::decode(table, own) {
+            match mysql_images::decode(table, key_columns) {
                 Some(captured) => {
                     *place = Some(taken.rows.len());
                     taken.rows.push((entry.clone(), captured));
                 }
                 // The key cannot be decoded, so the table counts as a whole.
-                None => drop(taken.whole.insert(entry.name.clone())),
+                None => {
+                    taken.whole.insert(entry.name.clone());
+                }
             }
         }
         taken.matches.push(places);
@@ -211,21 +218,21 @@ fn refuse_too_many(
     Ok(taken)
 }
 
-/// Runs a key query. In `autocommit`, a transaction begins first. `query` is `None` if none could be built.
+/// Runs a key query. With `needs_begin`, a transaction begins first. `query` is `None` if none could be built.
 async fn query_keys(
     link: &mut Link,
     read: &Read<'_>,
     query: Option<KeyQuery>,
-    autocommit: bool,
+    needs_begin: bool,
 ) -> Result<Option<QueryResult>, LockFailure> {
     let query = match query {
         Some(KeyQuery::Text(query)) => query,
         Some(KeyQuery::Prepared(query)) => {
-            return Box::pin(query_prepared_keys(link, read, &query, autocommit)).await.map(Some);
+            return Box::pin(query_prepared_keys(link, read, &query, needs_begin)).await.map(Some);
         }
         None => return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into())),
     };
-    let queries = Vec::from_iter(autocommit.then(|| "BEGIN".into()).into_iter().chain([query]));
+    let queries = Vec::from_iter(needs_begin.then(|| "BEGIN".into()).into_iter().chain([query]));
     let mut results = link.server.query(&queries).await.map_err(End::Broken)?;
     let keys = results.pop();
     if let Some(result) = results.pop() {
@@ -239,9 +246,9 @@ async fn query_prepared_keys(
     link: &mut Link,
     read: &Read<'_>,
     query: &PreparedQuery,
-    autocommit: bool,
+    needs_begin: bool,
 ) -> Result<QueryResult, LockFailure> {
-    if autocommit {
+    if needs_begin {
         let result = link.server.query_one(BEGIN).await.map_err(End::Broken)?;
         note_begin(link, result)?;
     }

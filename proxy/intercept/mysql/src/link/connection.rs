@@ -188,7 +188,7 @@ impl Link {
         }
 
         // `buffered` counts the bytes of the frames so far. Once the budget has refused, the remaining frames are read and
-        // dropped. A frame below the maximum length is the command's last.
+        // dropped.
         let mut buffered = 0;
         let mut has_room = true;
         loop {
@@ -204,9 +204,11 @@ impl Link {
                 // The client reads the error only once it has sent its command.
                 self.client.consume(size, |_| {}).await?;
             }
-            if length < packet::MAX_PAYLOAD && has_room {
-                return Ok(());
-            } else if length < packet::MAX_PAYLOAD {
+            let is_last_frame = length < packet::MAX_PAYLOAD;
+            if is_last_frame {
+                if has_room {
+                    return Ok(());
+                }
                 self.state.command_received(sequence.wrapping_add(1));
                 self.fail(&ClientError::no_room_for_text()).await?;
                 return Err(End::Done);
@@ -227,9 +229,15 @@ impl Link {
     pub(crate) fn command_received(&mut self, command: &Command, plan: &Arc<Plan>) {
         self.running = plan.clone();
         self.statements.note(&command.payload);
-        // These commands do nothing in the transaction.
-        let idle = [command::PING, command::STMT_PREPARE, command::STMT_CLOSE, command::STMT_RESET];
-        if !idle.contains(&command.code()) && command.code() != command::STMT_SEND_LONG_DATA {
+        let leaves_transaction_alone = matches!(
+            command.code(),
+            command::PING
+                | command::STMT_PREPARE
+                | command::STMT_CLOSE
+                | command::STMT_RESET
+                | command::STMT_SEND_LONG_DATA
+        );
+        if !leaves_transaction_alone {
             // `session_text` is the statement's text if it may change the session's state, as SET and BEGIN do, and is empty
             // otherwise.
             let in_transaction = self.state.in_transaction();
@@ -271,7 +279,9 @@ impl Link {
         if let Some(overwritten) = self.server.take_overwritten_diagnostics() {
             self.diagnostics.overwritten_by_wait(overwritten);
         }
-        self.server.found.saved().into_iter().for_each(|found| self.diagnostics.save_found_rows(found));
+        if let Some(found) = self.server.found.saved() {
+            self.diagnostics.save_found_rows(found);
+        }
     }
 
     /// A command is streamed without inspection, so it may change anything.
@@ -363,12 +373,14 @@ impl Link {
     }
 
     /// Whether the command's text means what it would under `now`. A prepared statement keeps the meaning that it had under the
-    /// settings of its preparation, which `then` identifies.
+    /// settings of its preparation.
     pub(crate) fn reads_as(&self, command: &Command, now: &Settings) -> bool {
-        let prepared =
-            || self.statements.sql(&command.payload).zip(self.statements.reading(&command.payload));
-        command.is_query()
-            || prepared().is_some_and(|(sql, then)| self.settings.means_the_same(sql.text(), then, now))
+        if command.is_query() {
+            return true;
+        }
+        let Some(sql) = self.statements.sql(&command.payload) else { return false };
+        let Some(prepared_at) = self.statements.reading(&command.payload) else { return false };
+        self.settings.means_the_same(sql.text(), prepared_at, now)
     }
 
     /// The settings, queried from the server if they may have changed. The first query also identifies the server.
@@ -464,10 +476,11 @@ impl Link {
     /// of a write take no locks.
     pub(crate) async fn may_be_read_committed(&mut self, settings: &Arc<Settings>) -> io::Result<bool> {
         let levels = &mut self.settings.isolation;
-        let mariadb = self.mysql.is_mariadb();
-        Ok(levels.is_lowered()
-            || levels.session_default(&mut self.server, settings, mariadb).await?.for_writes()
-                != IsolationLevel::RepeatableRead)
+        if levels.is_lowered() {
+            return Ok(true);
+        }
+        let default = levels.session_default(&mut self.server, settings, self.mysql.is_mariadb()).await?;
+        Ok(default.for_writes() != IsolationLevel::RepeatableRead)
     }
 
     /// How long the session waits for global locks.
@@ -544,15 +557,15 @@ impl Link {
         Ok(())
     }
 
-    /// Relays a command and its reply, but returns the final packet instead of sending it. `ours` says that the proxy has begun
-    /// the open transaction, so the status flags that the client gets must not show it.
+    /// Relays a command and its reply, but returns the final packet instead of sending it. `hides_transaction` says that the proxy
+    /// has begun the open transaction, so the status flags that the client gets must not show it.
     pub(crate) async fn relay_but_end(
         &mut self,
         command: &Command,
-        ours: bool,
+        hides_transaction: bool,
     ) -> Result<(Relayed, Packet), End> {
         self.server.send(command).await?;
-        reply_but_end(&mut self.client, &mut self.server, Expect::Results, ours).await
+        reply_but_end(&mut self.client, &mut self.server, Expect::Results, hides_transaction).await
     }
 
     /// Drops the saved FOUND_ROWS() unless the client's command leaves it unchanged.

@@ -41,7 +41,9 @@ struct Rendered {
 
 /// The replies that a session has seen.
 #[derive(Default)]
-pub(crate) struct ControlResults(Vec<Rendered>);
+pub(crate) struct ControlResults {
+    rendered: Vec<Rendered>,
+}
 
 /// Sends one value as a result set whose only column has the name `column`. `binary` asks for the row format of prepared
 /// statements.
@@ -67,12 +69,7 @@ pub(crate) async fn send_control_result(
         let value = shown.map_or("NULL".to_owned(), |shown| format!("'{shown}{mask}'"));
         one_row(&format!("SELECT {value} AS {}", identifier(column)))
     };
-    // `settings` has the session's variables if a remembered reply may be reused, and is `None` otherwise. With state tracking,
-    // or after a failed statement, the server's reply may tell the client something new.
-    let is_plain = link.server.tracked.leaves_replies_unchanged()
-        && !link.state.is_tracked()
-        && link.state.unverified_error().is_none();
-    let settings = link.settings.current().cloned().filter(|known| is_plain && known.unreadable.is_none());
+    let settings = settings_for_reuse(link);
 
     // If the reply can be neither reused nor remembered, and needs no edit, the query is simply relayed.
     if settings.is_none() && !binary && !has_joined && secret.is_empty() {
@@ -83,9 +80,9 @@ pub(crate) async fn send_control_result(
     // have the server render them, and put the secret in.
     let shape =
         Shape { column: column.to_owned(), length: value.map(str::len), status: link.state.lasting_status() };
-    let known = &mut control_results.0;
-    known.retain(|known| settings.as_ref().is_some_and(|now| Arc::ptr_eq(now, &known.settings)));
-    let mut packets = match known.iter().find(|known| known.shape == shape) {
+    let rendered = &mut control_results.rendered;
+    rendered.retain(|known| settings.as_ref().is_some_and(|now| Arc::ptr_eq(now, &known.settings)));
+    let mut packets = match rendered.iter().find(|known| known.shape == shape) {
         Some(known) => {
             let mut packets = known.packets.clone();
             let row = packets.len() - 2;
@@ -94,12 +91,12 @@ pub(crate) async fn send_control_result(
         }
         None => {
             let mut packets = render(link, control_results, &query(), shape, settings).await?;
-            if let [.., row, end] = &mut packets[..]
-                && end.first() != Some(&ERROR)
-            {
+            if let Some(row) = row_of(&mut packets) {
                 // Replace the mask byte by byte, from the end. In UTF-16 and UTF-32, zero bytes lie between the characters.
                 let masked = row.iter_mut().rev().filter(|byte| **byte == secret::MASK);
-                masked.zip(secret.bytes().rev()).for_each(|(byte, real)| *byte = real);
+                for (byte, real) in masked.zip(secret.bytes().rev()) {
+                    *byte = real;
+                }
             }
             packets
         }
@@ -109,15 +106,34 @@ pub(crate) async fn send_control_result(
     if has_joined && let Some([0xfe, _, _, flags, ..]) = packets.last_mut().map(Vec::as_mut_slice) {
         *flags |= atone_proxy_io::wire::mysql::capability::IN_TRANS as u8;
     }
-    if binary
-        && let [.., row, end] = &mut packets[..]
-        && end.first() != Some(&ERROR)
-    {
+    if binary && let Some(row) = row_of(&mut packets) {
         // Convert the text row to a binary one: a header byte, a NULL bitmap whose first two bits are unused, and the value.
         *row = if row.first() == Some(&NULL) { vec![0, 0b100] } else { [&[0, 0], &row[..]].concat() };
     }
-    let frames = packets.iter().zip(1..).flat_map(|(payload, sequence)| packet::frames(payload, sequence).0);
-    Ok(link.client.write(&Vec::from_iter(frames)).await?)
+    let mut reply = Vec::new();
+    for (payload, sequence) in packets.iter().zip(1..) {
+        let (frames, _) = packet::frames(payload, sequence);
+        reply.extend(frames);
+    }
+    Ok(link.client.write(&reply).await?)
+}
+
+/// The session's variables, if a reply may be remembered or reused now. With state tracking, or after a failed statement, the
+/// server's reply may tell the client something new.
+fn settings_for_reuse(link: &Link) -> Option<Arc<Settings>> {
+    let reports_nothing_new = link.server.tracked.leaves_replies_unchanged()
+        && !link.state.is_tracked()
+        && link.state.unverified_error().is_none();
+    let settings = link.settings.current()?;
+    if reports_nothing_new && settings.unreadable.is_none() { Some(settings.clone()) } else { None }
+}
+
+/// The row among the packets of a reply. `None` if the reply is an error.
+fn row_of(packets: &mut [Vec<u8>]) -> Option<&mut Vec<u8>> {
+    match packets {
+        [.., row, end] if end.first() != Some(&ERROR) => Some(row),
+        _ => None,
+    }
 }
 
 /// Runs the query. With `settings`, its reply is remembered, unless it has a warning or reports a change of the session's state.
@@ -133,7 +149,8 @@ async fn render(
     let mut packets = Vec::new();
 
     // The reply has the column count, the column's definition, an EOF in the old protocol, the row and the end.
-    while packets.len() < if deprecate_eof { 4 } else { 5 } {
+    let packet_count = if deprecate_eof { 4 } else { 5 };
+    while packets.len() < packet_count {
         packets.push(link.server.packets.packet(1 << 20).await?.payload.to_vec());
         if packets.last().is_some_and(|payload| payload.first() == Some(&ERROR)) {
             return Ok(packets);
@@ -141,13 +158,13 @@ async fn render(
     }
     let Some(end) = packets.last().and_then(|end| end_packet(end, deprecate_eof)) else { return Ok(packets) };
     link.state.server_replied(end.status);
-    let is_bare =
+    let is_reusable =
         end.warnings == 0 && end.status & STATE_CHANGED == 0 && link.state.lasting_status() == shape.status;
-    if is_bare
-        && control_results.0.len() < SHAPES
+    if is_reusable
+        && control_results.rendered.len() < SHAPES
         && let Some(settings) = settings
     {
-        control_results.0.push(Rendered { shape, settings, packets: packets.clone() });
+        control_results.rendered.push(Rendered { shape, settings, packets: packets.clone() });
     }
     Ok(packets)
 }

@@ -1,8 +1,8 @@
 //! Answers SHOW WARNINGS, ROW_COUNT() and the like from the saved diagnostics, where the server's own would be wrong.
 //!
 //! They are wrong after the proxy has run queries of its own behind the client's statement (`super::diagnostics`). The saved
-//! `Diagnostics` have ROW_COUNT() (`rows`) and FOUND_ROWS() (`found`). After warnings, `reply` also has the raw replies to four SHOW
-//! statements.
+//! `Diagnostics` have ROW_COUNT() (`rows`) and FOUND_ROWS() (`found`). After warnings, `reply` also has the raw replies to four
+//! SHOW statements.
 //! | 2 | `SHOW COUNT(*) WARNINGS` |
 //! | 3 | `SHOW COUNT(*) ERRORS` |
 //!

@@ -88,8 +88,8 @@ pub(crate) async fn relay_reply(
     Ok(relayed)
 }
 
-/// Relays a reply, but returns the final packet instead of sending it. `hides_transaction` says that the proxy has begun the open transaction,
-/// so the status flags that the client gets must not show it.
+/// Relays a reply, but returns the final packet instead of sending it. `hides_transaction` says that the proxy has begun the open
+/// transaction, so the status flags that the client gets must not show it.
 pub(crate) async fn reply_but_end(
     client: &mut Packets,
     server: &mut ServerConnection,

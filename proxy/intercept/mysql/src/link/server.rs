@@ -519,8 +519,8 @@ impl ServerConnection {
             bytes += payload.len();
             too_many |= rows.len() >= self.row_limit || bytes > IMAGE_BYTES;
             if !too_many {
-                // Charge the rows to the memory budget. The charge covers the command's earlier results too, whose rows may still be
-                // in use.
+                // Charge the rows to the memory budget. The charge covers the command's earlier results too, whose rows may still
+                // be in use.
                 self.result_bytes += payload.len() + columns * BYTES_PER_VALUE;
                 too_many = bytes > SMALL_RESULT && self.packets.buffered.raise_to(self.result_bytes).is_err();
             }

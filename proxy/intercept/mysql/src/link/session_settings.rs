@@ -75,7 +75,7 @@ pub(crate) struct SessionSettings {
     /// The statements that have run since the settings were last known. They are the basis of a prediction.
     since: ChangeLog,
     /// A statement may have chosen another default schema since the settings were last queried.
-    may_have_moved: bool,
+    may_have_other_schema: bool,
     epochs: Epochs,
     /// The parse context of each context epoch at which the settings were queried.
     contexts: BTreeMap<u64, ParseContext>,
@@ -96,7 +96,7 @@ impl SessionSettings {
             pending: Effect::None,
             pending_sql: Some(Vec::new()),
             since: ChangeLog::for_account(account),
-            may_have_moved: false,
+            may_have_other_schema: false,
             epochs: Epochs::default(),
             contexts: [(0, context)].into(),
         }
@@ -146,7 +146,7 @@ impl SessionSettings {
     /// Whether this is the default schema for certain.
     pub(super) fn is_default_schema(&self, schema: Option<&str>) -> bool {
         let last_known = self.contexts.last_key_value().map(|(_, context)| context.schema.as_deref());
-        !self.may_have_moved && last_known == Some(schema)
+        !self.may_have_other_schema && last_known == Some(schema)
     }
 
     /// Whether the parse context of `epoch` is known to equal the current one.
@@ -167,12 +167,14 @@ impl SessionSettings {
             // A text with `names` or `char` may change the character set, as SET NAMES does. That needs a SET or a statement that
             // may do anything. In a USE statement these words would be part of a schema name.
             let may_set = effect == Effect::Everything || sql.is_none_or(|sql| starts_with(sql, &["SET"]));
-            self.epochs.charset += u64::from(may_set && (contains(b"names") || contains(b"char")));
+            if may_set && (contains(b"names") || contains(b"char")) {
+                self.epochs.charset += 1;
+            }
             // A procedure cannot change its caller's schema, but MariaDB's SET STATEMENT runs any statement.
             let keeps_schema = effect != Effect::Everything
                 && sql.is_some_and(|sql| starts_with(sql, &["SET", "CALL"]))
                 && !contains(b"statement");
-            self.may_have_moved |= !keeps_schema;
+            self.may_have_other_schema |= !keeps_schema;
             self.pending_sql = joined(self.pending_sql.take(), sql);
         }
 
@@ -222,13 +224,16 @@ impl SessionSettings {
     pub(super) fn confirm(&mut self, settings: Settings, cache: &SettingsCache) -> Arc<Settings> {
         let settings = Arc::new(settings);
         self.skipped_foreign_keys |= !settings.foreign_key_checks;
-        (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
+        self.lock_wait = settings.lock_wait;
+        self.current = Some(settings.clone());
 
         // Give the cache the result of the statements in `since`, for later predictions.
         self.since.end(&settings, cache);
 
         // The schema is certain again, unless the running statement may still change it.
-        self.may_have_moved &= self.may_have_changed();
+        if !self.may_have_changed() {
+            self.may_have_other_schema = false;
+        }
         self.contexts.insert(
             self.epochs.context,
             ParseContext { schema: settings.schema.clone(), sql_mode: settings.sql_mode.clone() },
@@ -250,7 +255,8 @@ impl SessionSettings {
 
     /// Discards the settings and the basis of predictions, after COM_CHANGE_USER.
     pub(crate) fn forget(&mut self) {
-        (self.current, self.since) = (None, ChangeLog::default());
+        self.current = None;
+        self.since = ChangeLog::default();
     }
 
     /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.

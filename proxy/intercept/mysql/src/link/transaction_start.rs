@@ -27,9 +27,9 @@ const LEVELS: [&str; 4] = [
 
 /// How the transaction began, as long as nothing else has run in it.
 ///
-/// Each command moves `last` to `by`. Only an opening statement fills `last` again:
+/// Each command moves `through_current` to `before_current`. Only an opening statement fills `through_current` again:
 ///
-/// | current command | `by` | `last` afterwards |
+/// | current command | `before_current` | `through_current` afterwards |
 /// |---|---|---|
 /// | `SET TRANSACTION ISOLATION LEVEL …` | empty | the SET |
 /// | `BEGIN` | the SET | the SET and BEGIN |
@@ -38,83 +38,93 @@ const LEVELS: [&str; 4] = [
 #[derive(Debug, Default)]
 pub(crate) struct TransactionStart {
     /// The opening statements that end with the current command, if that is one.
-    last: Vec<&'static str>,
+    through_current: Vec<&'static str>,
     /// The opening statements that came directly before the current command.
-    by: Vec<&'static str>,
+    before_current: Vec<&'static str>,
     /// A transaction was open when the current command arrived.
-    in_one: bool,
+    was_in_transaction: bool,
     /// Characteristics that the proxy cannot repeat may have been set for the open or next transaction.
-    characterized: bool,
+    has_unrepeatable_characteristics: bool,
     /// A savepoint may exist. Without autocommit, the server does not report that as an open transaction.
-    saved: bool,
+    may_have_savepoint: bool,
 }
 
 impl TransactionStart {
     /// The statements that begin the current command's transaction again. `None` unless the command is certainly the first in it.
     /// `in_transaction` says that the server reports an open transaction.
     pub(crate) fn opening(&self, in_transaction: bool) -> Option<Vec<&'static str>> {
-        self.is_first(in_transaction).then(|| self.by.clone())
+        self.is_first(in_transaction).then(|| self.before_current.clone())
     }
 
     /// Whether the current command is certainly the first in its transaction.
     ///
     /// It is if it directly follows the BEGIN of the open transaction, or if there is neither a BEGIN nor an open transaction.
     pub(crate) fn is_first(&self, in_transaction: bool) -> bool {
-        let is_opened = self.by.last().is_some_and(|last| OPENS.contains(last));
-        !self.characterized && is_opened == in_transaction
+        let is_opened = self.before_current.last().is_some_and(|last| OPENS.contains(last));
+        !self.has_unrepeatable_characteristics && is_opened == in_transaction
     }
 
     /// Whether the current command has this text and only begins a transaction, for which no characteristics were set.
     pub(super) fn is_plain_begin(&self, text: &[u8]) -> bool {
         matches!(canonical(text, &OPENS), Some("BEGIN" | "START TRANSACTION"))
-            && self.by.is_empty()
-            && !self.characterized
+            && self.before_current.is_empty()
+            && !self.has_unrepeatable_characteristics
     }
 
     pub(crate) fn may_have_savepoint(&self) -> bool {
-        self.saved
+        self.may_have_savepoint
     }
 
-    /// Follows a command with this text. `in_one` says whether a transaction is open when it arrives.
-    pub(super) fn command_received(&mut self, text: &[u8], in_one: bool) {
-        // `ended` says that a transaction was open at the previous command, and none is now. Its characteristics and savepoints
-        // are gone.
-        let ended = std::mem::replace(&mut self.in_one, in_one) && !in_one;
-        self.characterized &= !ended;
-        self.saved &= !ended;
-        // `by` and `last` still describe the previous command. If that followed one of `LEVELS` and was no opening statement, the
-        // level may have applied to it, or may still be pending. The proxy cannot tell which, so it cannot repeat the level.
-        self.characterized |= self.by.iter().any(|by| LEVELS.contains(by)) && self.last.is_empty() && !ended;
-        self.by = std::mem::take(&mut self.last);
+    /// Follows a command with this text. `in_transaction` says whether a transaction is open when it arrives.
+    pub(super) fn command_received(&mut self, text: &[u8], in_transaction: bool) {
+        let has_ended = self.was_in_transaction && !in_transaction;
+        self.was_in_transaction = in_transaction;
+        if has_ended {
+            self.has_unrepeatable_characteristics = false;
+            self.may_have_savepoint = false;
+        } else {
+            // The lists still describe the previous command. If that followed one of `LEVELS` and was no opening statement, the
+            // level may have applied to it, or may still be pending. The proxy cannot tell which, so it cannot repeat the level.
+            let followed_level = self.before_current.iter().any(|statement| LEVELS.contains(statement));
+            if followed_level && self.through_current.is_empty() {
+                self.has_unrepeatable_characteristics = true;
+            }
+        }
+        self.before_current = std::mem::take(&mut self.through_current);
         if text.is_empty() {
             return;
         }
 
         // One of `LEVELS` outside a transaction is an opening statement. Any other way to set characteristics cannot be repeated.
         if characterizes(text) {
-            self.last.extend(canonical(text, &LEVELS).filter(|_| !in_one));
-            self.characterized |= self.last.is_empty();
+            match canonical(text, &LEVELS) {
+                Some(level) if !in_transaction => self.through_current.push(level),
+                Some(_) | None => self.has_unrepeatable_characteristics = true,
+            }
         }
-        self.saved |= mentions(text, b"SAVEPOINT");
+        self.may_have_savepoint |= mentions(text, b"SAVEPOINT");
     }
 
     /// A relayed query has succeeded, and a transaction is open. If the query is one of `OPENS`, it is added to the opening
     /// statements. Those before it are dropped if a transaction was open already.
     pub(super) fn query_succeeded(&mut self, text: &[u8]) {
         if let Some(opens) = canonical(text, &OPENS) {
-            self.last = self.by.iter().copied().filter(|_| !self.in_one).chain([opens]).collect();
+            let earlier = if self.was_in_transaction { &[] } else { self.before_current.as_slice() };
+            self.through_current = [earlier, &[opens]].concat();
         }
     }
 
     /// From now on, the transaction cannot be begun again. That is so if an uninspected command is about to run, for example.
     pub(crate) fn forget(&mut self) {
-        (self.last, self.by, self.characterized) = (Vec::new(), Vec::new(), true);
+        self.through_current = Vec::new();
+        self.before_current = Vec::new();
+        self.has_unrepeatable_characteristics = true;
     }
 
     /// The proxy has committed an autocommit statement, which has used up any characteristics.
     pub(crate) fn autocommitted(&mut self) {
-        self.by.clear();
-        self.characterized = false;
+        self.before_current.clear();
+        self.has_unrepeatable_characteristics = false;
     }
 }
 
@@ -144,14 +154,15 @@ fn characterizes(text: &[u8]) -> bool {
 
     // Any SET with those words counts, except a lone SET SESSION or SET GLOBAL, which sets lasting defaults. A comment may hide
     // the SET or its scope, and a comma may add an assignment.
-    let comment = says(b"/*") || says(b"--") || says(b"#");
+    let has_comment = says(b"/*") || says(b"--") || says(b"#");
+    let may_be_set = starts_with(text, &["SET"]) || (has_comment && says(b"SET"));
     let mut words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-    let set = words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"SET"));
+    let verb = words.next().unwrap_or_default();
     let scope = words.next().unwrap_or_default();
-    let of_session = scope.eq_ignore_ascii_case(b"SESSION") || scope.eq_ignore_ascii_case(b"GLOBAL");
-    let starts = starts_with(text, &["SET"]) || comment && says(b"SET");
-    let more = comment || says(b",");
-    starts && (more || !set || !of_session)
+    let sets_default = verb.eq_ignore_ascii_case(b"SET")
+        && (scope.eq_ignore_ascii_case(b"SESSION") || scope.eq_ignore_ascii_case(b"GLOBAL"));
+    let only_sets_default = sets_default && !has_comment && !says(b",");
+    may_be_set && !only_sets_default
 }
 
 #[cfg(test)]

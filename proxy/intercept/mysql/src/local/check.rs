@@ -17,9 +17,9 @@
 //! An undecided branch *hides* a row from a condition if the row's before image meets the condition, and its current version does
 //! not.
 //!
-//! A parameter `diagnostics` holds the warnings and the row count that the client's statement has left. They are saved before the first
-//! query of the check, which would clear them. `rerun` decides whether a statement may run again after a failed check. The `None`
-//! in `lock_check(None)` is the session's xid: it has none, so every global lock counts.
+//! A parameter `diagnostics` holds the warnings and the row count that the client's statement has left. They are saved before the
+//! first query of the check, which would clear them. `rerun` decides whether a statement may run again after a failed check. The
+//! `None` in `lock_check(None)` is the session's xid: it has none, so every global lock counts.
 
 use super::{
     planted::skips_check,

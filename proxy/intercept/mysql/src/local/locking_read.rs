@@ -10,7 +10,7 @@
 use super::{
     commit::finish_relayed,
     opaque_read::{end_read, lock_by_table},
-    unparsed::run_unparsed,
+    unparsed::{Treat, run_unparsed},
 };
 use crate::{
     capture::Attempt,
@@ -38,7 +38,7 @@ pub(crate) async fn read_in_local(
     // A read that may write is checked by the tables that it may reach. The `false` says that it is no INSERT, UPDATE or DELETE,
     // whose text the proxy could rewrite.
     match side_effect(link, &statement.sql).await? {
-        SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, false, rerun)).await,
+        SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, Treat::AsOpaque, rerun)).await,
         SideEffect::Locks => Box::pin(lock_by_table(link, tx, statement, rerun)).await,
         SideEffect::Nothing if statement.plan().may_lock() => {
             Box::pin(lock_in_local(link, tx, statement, rerun)).await

@@ -37,5 +37,5 @@ pub(crate) use locking_read::{lock_in_local, read_in_local};
 pub(crate) use observe::observe_local;
 pub(crate) use opaque_read::{checked_autocommit_read, run_unanalysed, stop_checked};
 pub(crate) use unenlisted::admit_unchecked;
-pub(crate) use unparsed::{run_oversized, run_unparsed};
+pub(crate) use unparsed::{Treat, run_oversized, run_unparsed};
 pub(crate) use write::write_in_local;

@@ -14,7 +14,7 @@
 use super::{
     check::check_writes,
     commit::finish_relayed,
-    unparsed::{is_locking_read, run_unparsed, skips_locked},
+    unparsed::{Treat, is_locking_read, run_unparsed, skips_locked},
 };
 use crate::{
     capture::Attempt,
@@ -53,13 +53,13 @@ pub(crate) async fn lock_by_table(
     // Two cases go to `run_unparsed`: a read under LOCK TABLES, and one with SKIP LOCKED, which must skip the holders' rows and
     // not wait for them.
     if link.state.tables_locked() {
-        return run_unparsed(link, tx, statement, false, rerun).await;
+        return run_unparsed(link, tx, statement, Treat::AsOpaque, rerun).await;
     }
     let reach = reach_of(link, statement).await?;
     if reach.is_nothing() {
         return link.relay(command).await.map(|_| Attempt::Answered);
     } else if skips_locked(link, &statement.sql).await {
-        return run_unparsed(link, tx, statement, false, rerun).await;
+        return run_unparsed(link, tx, statement, Treat::AsOpaque, rerun).await;
     }
 
     // The read may use any row of its reach.
@@ -249,5 +249,5 @@ pub(crate) async fn run_unanalysed(
     {
         return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
     }
-    run_unparsed(link, tx, statement, false, rerun).await
+    run_unparsed(link, tx, statement, Treat::AsOpaque, rerun).await
 }

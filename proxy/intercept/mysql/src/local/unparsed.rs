@@ -66,13 +66,21 @@ const ERR: u8 = 0xff;
 /// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
 const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
 
-/// One run of a statement, and the check of the tables that it may reach. `is_write`: it is one INSERT, UPDATE or DELETE,
-/// whose text the proxy may rewrite.
+/// How [`run_unparsed`] may treat a statement's text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Treat {
+    /// It is one INSERT, UPDATE or DELETE, whose text the proxy may rewrite.
+    AsOneWrite,
+    /// It may be any statement, or its text must not be rewritten as that of a write.
+    AsOpaque,
+}
+
+/// One run of a statement, and the check of the tables that it may reach.
 pub(crate) async fn run_unparsed(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-    is_write: bool,
+    treat: Treat,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     if only_reads_on_replica(link, statement).await? {
@@ -96,7 +104,7 @@ pub(crate) async fn run_unparsed(
         // With the session's real default schema it may reach some tables.
         reach = reach_of(link, statement).await?;
     }
-    run_reaching(link, tx, reach, predicted.as_deref(), statement, is_write, rerun).await
+    run_reaching(link, tx, reach, predicted.as_deref(), statement, treat, rerun).await
 }
 
 /// Executes a prepared statement whose text was too large for the proxy to keep. It may write any table.
@@ -106,8 +114,7 @@ pub(crate) async fn run_oversized(
     statement: &Statement,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
-    let is_write = false;
-    let attempt = run_reaching(link, tx, Reach::Everything, None, statement, is_write, rerun).await?;
+    let attempt = run_reaching(link, tx, Reach::Everything, None, statement, Treat::AsOpaque, rerun).await?;
     // It may have been DDL.
     link.mysql.catalog.forget();
     Ok(attempt)
@@ -142,7 +149,7 @@ async fn run_reaching(
     reach: Reach,
     predicted: Option<&Settings>,
     statement: &Statement,
-    is_write: bool,
+    treat: Treat,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let answered = |()| Attempt::Answered;
@@ -213,7 +220,11 @@ async fn run_reaching(
     // that are certain, and only if the client does not use `session_track_transaction_info` (`is_tracked`).
     let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
     let mut rewritten = None;
-    if is_write && run.behavior.writes_what_it_locks && !skipped.is_empty() && !link.state.is_tracked() {
+    if treat == Treat::AsOneWrite
+        && run.behavior.writes_what_it_locks
+        && !skipped.is_empty()
+        && !link.state.is_tracked()
+    {
         let settings = link.settings().await?;
         let input = WriteInput::new(link, statement, settings);
         rewritten = skipped.exclude(link, command, &input);

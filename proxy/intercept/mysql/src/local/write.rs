@@ -7,8 +7,7 @@
 //! cache, and the server has yet to confirm them.
 //!
 //! `Attempt::Repeat` asks the caller to run the write again. `Rerun` is the budget for that, and `rerun.stop()` rules it out for
-//! a write whose effects a rollback would not all take back. The `bool` of `run_unparsed` says whether it may treat the statement
-//! as one write, whose text it may rewrite.
+//! a write whose effects a rollback would not all take back.
 //!
 //! A `WriteInput` is the write as it is lexed under the session's settings. A `Job` is the planned write, with the `plan` for
 //! this run's values, and the `shared` plan of all its runs.
@@ -18,7 +17,7 @@ use super::{
     commit::{Checked, check_and_commit},
     entries::{entry_by_key, write_entries},
     planted::passes_early_check,
-    unparsed::run_unparsed,
+    unparsed::{Treat, run_unparsed},
 };
 use crate::{
     capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
@@ -32,6 +31,9 @@ use crate::{
 use atone_proxy_branch::ClientError;
 use atone_proxy_database::Reach;
 use atone_proxy_isolation::{locks::Locks, writer_wait::MissError};
+
+/// The proxy's own queries stay this many bytes below the server's packet limit.
+const PACKET_MARGIN: usize = 1024;
 
 /// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.
 pub(crate) async fn write_in_local(
@@ -48,12 +50,12 @@ pub(crate) async fn write_in_local(
     let is_readable =
         link.sql_under(&statement.sql, settings).is_readable() && link.reads_as(&statement.command, settings);
     if !is_readable || sql.plan.has_skip_locked() || link.state.read_only() {
-        return Box::pin(run_unparsed(link, tx, statement, true, rerun)).await;
+        return Box::pin(run_unparsed(link, tx, statement, Treat::AsOneWrite, rerun)).await;
     }
 
-    // The proxy's own queries evaluate the keys (`key_queries`) and read the rows (`image`). They must stay below the server's
-    // packet limit, with some room to spare. A write with RETURNING is checked by table.
-    let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
+    // The proxy's own queries evaluate the keys (`key_queries`) and read the rows (`image`). A write with RETURNING is checked by
+    // table, and so is one whose queries would be too long.
+    let fits = |query: &String| query.len() + PACKET_MARGIN <= settings.max_allowed_packet;
     let needs_no_check = match input.plan(link, Scope::Local).await {
         Ok(mut plan) if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) => {
             // The statement gives the only key that needs a check, so its row need not be read.
@@ -84,7 +86,7 @@ pub(crate) async fn write_in_local(
     if needs_no_check {
         return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
     }
-    Box::pin(run_unparsed(link, tx, statement, true, rerun)).await
+    Box::pin(run_unparsed(link, tx, statement, Treat::AsOneWrite, rerun)).await
 }
 
 /// Runs a planned write, and reads its keys.
@@ -126,7 +128,7 @@ async fn execute_local(
                 // The predicted settings were wrong. Query the real ones, and start again.
                 return link.settings().await.map(|_| Attempt::Repeat);
             }
-            return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
+            return Box::pin(run_unparsed(link, tx, statement, Treat::AsOpaque, rerun)).await;
         }
         KeyedOutcome::Done { ok, payload, mut seen } => {
             // On MySQL, an UPDATE also sets FOUND_ROWS(). Save that, since the proxy's queries would change it.
@@ -158,8 +160,9 @@ async fn fail_check(
 ) -> Result<Attempt, End> {
     tx.abandon_writes(link).await?;
 
-    // `None` says that the write has no xid. In a transaction, the error is marked as one that has rolled all of it back.
-    let failure = ClientError::miss(None, error);
+    // In a transaction, the error is marked as one that has rolled all of it back.
+    let xid = None;
+    let failure = ClientError::miss(xid, error);
     let failure = if autocommit { failure } else { failure.for_whole_transaction() };
     link.fail(&failure).await.map(|()| Attempt::Answered)
 }

@@ -374,8 +374,8 @@ impl<C: Catalog> Planner<'_, C> {
             .flat_map(|row| columns.values().map(move |column| column.expressions[row].clone()));
         let expressions: Vec<String> = expressions.collect();
 
-        // `expressions` has the expressions row after row. For an `INSERT … SELECT` they are selected from its query, which thus runs
-        // twice. For VALUES they form select lists of their own.
+        // `expressions` has the expressions row after row. For an `INSERT … SELECT` they are selected from its query, which thus
+        // runs twice. For VALUES they form select lists of their own.
         match text.write.rows.query.as_ref().filter(|_| row_count > 0) {
             Some(query) => {
                 let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);

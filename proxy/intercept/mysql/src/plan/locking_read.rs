@@ -67,8 +67,8 @@ impl ReadPlan {
     /// The server may convert a parameter in another way than its literal. For example, MySQL compares a YEAR column with the literal
     /// 25 as with 2025, and with the parameter 25 as with 25.
     pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
-        // A YEAR column tells two kinds of parameter from their literals. One is a number from 1 to 99. The other is the text `'0'`,
-        // `'00'` or `'000'`, which is the year 0000 as a parameter, and 2000 as a literal.
+        // A YEAR column tells two kinds of parameter from their literals. One is a number from 1 to 99. The other is the text
+        // `'0'`, `'00'` or `'000'`, which is the year 0000 as a parameter, and 2000 as a literal.
         let first_value = 0;
         let has_doubtful_year = || values.has_short_year(query) || values.has_zero_as_text(first_value);
         let are_years_alike = self.has_no_year || !has_doubtful_year();

@@ -150,9 +150,9 @@ impl<'a, C: Catalog> Planner<'a, C> {
         })?;
 
         // The proxy's queries spell names in UTF-8, which a session in a double-byte character set would misread.
-        let foreign =
+        let has_non_ascii_name =
             |table: &Table| !entry.name.is_ascii() || table.columns.iter().any(|c| !c.name.is_ascii());
-        if self.settings.mode.double_byte.is_some() && entry.table.as_ref().is_ok_and(foreign) {
+        if self.settings.mode.double_byte.is_some() && entry.table.as_ref().is_ok_and(has_non_ascii_name) {
             let why = format!(
                 "it has non-ASCII names, and the session uses {} (use utf8mb4)",
                 self.settings.charset
@@ -208,11 +208,13 @@ impl Planner<'_> {
             return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
         }
         // The catalog's `writers` are the stored functions, and the views that call one or lock rows. In a global transaction, a
-        // possible call of a stored routine needs a fresh lookup of those (`now`). For views the cache is enough.
-        let now = self.scope == Scope::Global && !(names.called.is_empty() && procedures.is_empty());
+        // possible call of a stored routine needs a fresh lookup of those. For views the cache is enough.
+        let is_global = self.scope == Scope::Global;
+        let may_call_routine = !names.called.is_empty() || !procedures.is_empty();
+        let needs_fresh_lookup = is_global && may_call_routine;
         let schema = self.settings.lowercase_schema();
-        let writers = self.catalog.writers(names, schema, now).await?;
-        if let Some(view) = writers.locking(names, schema).filter(|_| self.scope == Scope::Global) {
+        let writers = self.catalog.writers(names, schema, needs_fresh_lookup).await?;
+        if is_global && let Some(view) = writers.locking(names, schema) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
 

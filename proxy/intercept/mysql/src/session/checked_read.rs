@@ -132,8 +132,8 @@ impl CheckedRead {
         }
     }
 
-    /// Whether the read's views have not been looked at yet, and the further run that this needs is harmless. A *lasting effect* is a
-    /// change to the session or to a sequence.
+    /// Whether the read's views have not been looked at yet, and the further run that this needs is harmless. A *lasting effect*
+    /// is a change to the session or to a sequence.
     fn may_expand_views(&self, link: &Link, statement: &Statement) -> bool {
         matches!(self.views, Views::NotLookedAt)
             && self.reading.repeats

@@ -96,10 +96,8 @@ impl Session {
                 // `streaks` counts how often in a row rollbacks have made each statement fail. After too many, the statement
                 // takes its *turn*, which closes its tables to new global transactions.
                 let streaks = &self.link.resource.undecided.streaks;
-                let turn = match self.link.turn.begin_statement(streaks, statement.sql.plan.clone()) {
-                    true => Box::pin(self.take_turn()).await,
-                    false => Ok(()),
-                };
+                let needs_turn = self.link.turn.begin_statement(streaks, statement.sql.plan.clone());
+                let turn = if needs_turn { Box::pin(self.take_turn()).await } else { Ok(()) };
                 let routed = match turn {
                     Ok(()) => self.before_route(&statement).await,
                     Err(stop) => Err(Halt::Stop(stop)),
@@ -170,14 +168,7 @@ impl Session {
         let driven = self.drive(statement, role, reading).await;
         let reply = self.link.client.release();
         driven?;
-        let ok = reply
-            .get(packet::HEADER..)
-            .filter(|payload| payload.first() == Some(&0))
-            .and_then(OkPacket::read);
-        let is_update = statement.plan().starts_with(&["UPDATE"]);
-
-        // An UPDATE reports "Rows matched: 2  Changed: 1  Warnings: 0". The second number is that of the changed rows.
-        let changed = ok.and_then(|ok| if is_update { ok.info_number(1) } else { Some(ok.affected) });
+        let changed = changed_rows(statement, &reply);
         snapshot::after_write(&mut self.tx, recorded, changed);
         Ok(self.link.client.write(&reply).await?)
     }
@@ -197,11 +188,12 @@ impl Session {
     /// Reports a new statement to the write log, to the state for `read_committed`, and to the record of the transaction's
     /// tables.
     fn announce(&mut self, statement: &Statement) {
-        let tagged_xid = self.tags.xid.as_ref().ok().and_then(|tag| Some(tag.as_ref()?.xid));
-        self.tx
-            .binding
-            .write_log
-            .statement_begun(self.tx.binding.joined().or(tagged_xid), statement.sql.plan.clone());
+        let tagged_xid = match &self.tags.xid {
+            Ok(Some(tag)) => Some(tag.xid),
+            Ok(None) | Err(_) => None,
+        };
+        let xid = self.tx.binding.joined().or(tagged_xid);
+        self.tx.binding.write_log.statement_begun(xid, statement.sql.plan.clone());
         if statement.command.is_query() {
             self.reads.note_arrival(statement.plan());
         }
@@ -218,8 +210,8 @@ impl Session {
         if tx.binding.joined().is_some()
             && matches!(statement.command.code(), command::QUERY | command::STMT_EXECUTE)
         {
-            // The last argument says whether the statement may write.
-            await_ddl(link, tx, plan, !plan.is_read()).await?;
+            let may_write = !plan.is_read();
+            await_ddl(link, tx, plan, may_write).await?;
         }
 
         // With `mode = "xa"` or `"auto"`, a branch may be an XA transaction. A BEGIN that XA START has not replaced must go to
@@ -263,11 +255,26 @@ impl Session {
         if was_reset {
             tx.binding.unbind();
             tx.isolation = link.resource.rules.isolation;
-            (tx.branch, tx.writes, tx.beginning, self.may_have_written) = Default::default();
+            tx.branch = None;
+            tx.writes = Default::default();
+            tx.beginning = Default::default();
+            self.may_have_written = false;
             link.session_reset();
         }
         Ok(())
     }
+}
+
+/// How many rows an UPDATE or DELETE has changed, according to its framed `reply`. `None` if that is no OK packet.
+fn changed_rows(statement: &Statement, reply: &[u8]) -> Option<u64> {
+    let payload = reply.get(packet::HEADER..)?;
+    if payload.first() != Some(&0) {
+        return None;
+    }
+    let ok = OkPacket::read(payload)?;
+
+    // An UPDATE reports "Rows matched: 2  Changed: 1  Warnings: 0". The second number is that of the changed rows.
+    if statement.plan().starts_with(&["UPDATE"]) { ok.info_number(1) } else { Some(ok.affected) }
 }
 
 /// The statement's text and parameters, which are equal for two runs with the same values. If the parameters cannot be decoded,

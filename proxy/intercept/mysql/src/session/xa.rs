@@ -19,8 +19,8 @@ use crate::{
 };
 use atone_sql::mysql::analyze::{Class, split};
 
-/// Starts or ends the XA transaction before a statement. `may_have_written` says that the transaction may have written outside a global
-/// transaction. `Halt::Split` asks the caller to run the parts of a multi-statement one by one.
+/// Starts or ends the XA transaction before a statement. `may_have_written` says that the transaction may have written outside a
+/// global transaction. `Halt::Split` asks the caller to run the parts of a multi-statement one by one.
 pub(crate) async fn follow_xa(
     link: &mut Link,
     tx: &mut Transaction,

@@ -201,8 +201,8 @@ fn inspect_local(statement: &Statement, state: RouteState<'_>, is_prepared: bool
         Inspection::Full if is_prepared || !plan.may_be_multi_statement() => one_local_statement(plan, state),
         // From here on, the text may be a multi-statement. One that the lexer may misread cannot be split.
         Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
-        // No statement in the text writes or ends the transaction, except through a function or view. So the text is relayed whole,
-        // unless it uses a function or view that writes or locks.
+        // No statement in the text writes or ends the transaction, except through a function or view. So the text is relayed
+        // whole, unless it uses a function or view that writes or locks.
         Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
             Route::BySideEffect(Box::new([RELAY, local_text_with_semicolon(statement, state)]))
         }
@@ -356,7 +356,8 @@ fn one_local_statement(plan: &Plan, state: RouteState<'_>) -> Route {
 }
 
 /// The route of a statement that commits, which is usually `committing`. If it `computes` a query, as CREATE TABLE … AS does, it
-/// also commits whatever that locks or writes, before any check. Then it needs a fence, or under LOCK TABLES a check before it runs.
+/// also commits whatever that locks or writes, before any check. Then it needs a fence, or under LOCK TABLES a check before it
+/// runs.
 fn guard_if_it_computes(committing: Route, plan: &Plan, state: RouteState<'_>) -> Route {
     let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
     match plan.computes() {

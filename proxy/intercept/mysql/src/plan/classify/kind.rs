@@ -87,7 +87,12 @@ pub(crate) fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) 
 /// `Commits::Perhaps`, the earlier writes are checked before it.
 fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
     let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
-    let trimmed = text.trim_ascii_end().len();
+    let text_end = text.trim_ascii_end().len();
+    let has_inner_semicolon = || all.iter().any(|token| token.is_punct(text, b';') && token.end < text_end);
+    // `DEFINER` is the most words that can lie between CREATE and TRIGGER.
+    let defines_trigger = || all.iter().take(DEFINER).any(|token| token.is_word(text, "TRIGGER"));
+    // `taken` names the tables whose undo records the DDL would invalidate, if there are any.
+    let ddl = || taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl);
     let first = word(0).unwrap_or_default();
     let second = word(1).unwrap_or_default();
     match first.as_str() {
@@ -101,19 +106,10 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         // On MariaDB, SET STATEMENT … FOR and `ANALYZE UPDATE …` run the statement behind them.
         "SET" if second == "STATEMENT" => Kind::Unparsed,
         "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unparsed,
-        // One DDL statement. `taken` names the tables whose undo records it would invalidate, if there are any.
-        "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE"
-            if !all.iter().any(|t| t.is_punct(text, b';') && t.end < trimmed) =>
-        {
-            taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl)
-        }
-        // A trigger with a compound body and nothing after it. `DEFINER` is the most words that can lie between CREATE and
-        // TRIGGER.
-        "CREATE"
-            if ends_with_end(text, all) && all.iter().take(DEFINER).any(|t| t.is_word(text, "TRIGGER")) =>
-        {
-            taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl)
-        }
+        // One DDL statement.
+        "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE" if !has_inner_semicolon() => ddl(),
+        // A trigger with a compound body and nothing after it.
+        "CREATE" if ends_with_end(text, all) && defines_trigger() => ddl(),
         // The semicolons are taken for those of a routine's body.
         "CREATE" | "ALTER" | "DROP" => Kind::Commits(Commits::Perhaps),
         // Several statements, or one that does not start with a word.

@@ -35,30 +35,46 @@ pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
         return None;
     }
 
-    // Exactly one semicolon must lie between two statements (`apart`), and at most one behind the last. `ends` has the tokens
-    // after the last statement, which are semicolons. `behind` is what follows the first of them, such as a comment.
     let ranges = split(text, mode).ok()?;
-    let end = text.get(ranges.last()?.end..)?;
-    let signs = |gap: &[u8]| gap.iter().filter(|b| **b == b';').count();
-    let apart = ranges.windows(2).all(|pair| signs(&text[pair[0].end..pair[1].start]) == 1);
-    let ends = tokens(end, mode).ok()?;
-    let behind = ends.first().map_or(&[][..], |sign| end[sign.end..].trim_ascii());
-    let empty = !behind.is_empty();
 
-    // No part may be a piece of a compound statement or of a routine's definition. A BEGIN of fewer than three tokens, as in
-    // BEGIN WORK, only opens a transaction.
-    let whole = |part: &Range<usize>| {
-        let part = &text[part.clone()];
-        let all = tokens(part, mode).unwrap_or_default();
-        let begins = |word: &&str| all.first().is_some_and(|t| t.is_word(part, word));
-        let has = |word: &&str| all.iter().any(|t| t.is_word(part, word));
-        let compound = COMPOUND.iter().any(begins) && !(begins(&"BEGIN") && all.len() < 3);
-        let defines = ["CREATE", "ALTER"].iter().any(begins) && ROUTINES.iter().any(has);
-        all.first().is_some_and(|t| t.kind == TokenKind::Word) && !compound && !defines
+    // At most one semicolon may follow the last statement. The only tokens there are semicolons.
+    let tail = text.get(ranges.last()?.end..)?;
+    let has_comment_after_semicolon = match tokens(tail, mode).ok()?.as_slice() {
+        [] => false,
+        [semicolon] => !tail[semicolon.end..].trim_ascii().is_empty(),
+        _ => return None,
     };
-    let is_multi_statement = ranges.len() > 1 || empty;
-    (is_multi_statement && apart && ends.len() <= 1 && ranges.iter().all(whole))
-        .then_some(Parts { ranges, empty })
+    let is_multi_statement = ranges.len() > 1 || has_comment_after_semicolon;
+    if !is_multi_statement {
+        return None;
+    }
+
+    // Exactly one semicolon must lie between two statements.
+    for pair in ranges.windows(2) {
+        let gap = &text[pair[0].end..pair[1].start];
+        if gap.iter().filter(|byte| **byte == b';').count() != 1 {
+            return None;
+        }
+    }
+    if !ranges.iter().all(|range| is_whole_statement(&text[range.clone()], mode)) {
+        return None;
+    }
+    Some(Parts { ranges, empty: has_comment_after_semicolon })
+}
+
+/// Whether `part` starts with a word, and cannot be a piece of a compound statement or of a routine's definition.
+fn is_whole_statement(part: &[u8], mode: SqlMode) -> bool {
+    let tokens = tokens(part, mode).unwrap_or_default();
+    let Some(first) = tokens.first() else { return false };
+    let starts_with_one_of = |words: &[&str]| words.iter().any(|word| first.is_word(part, word));
+    let has_word = |word: &str| tokens.iter().any(|token| token.is_word(part, word));
+
+    // A BEGIN of fewer than three tokens, as in BEGIN WORK, only opens a transaction.
+    let opens_transaction = first.is_word(part, "BEGIN") && tokens.len() < 3;
+    let is_compound = starts_with_one_of(&COMPOUND) && !opens_transaction;
+    let defines_routine =
+        starts_with_one_of(&["CREATE", "ALTER"]) && ROUTINES.iter().any(|word| has_word(word));
+    first.kind == TokenKind::Word && !is_compound && !defines_routine
 }
 
 #[cfg(test)]
