@@ -198,7 +198,7 @@ impl Activity {
     }
 
     /// Runs the session. Returns `None` if an operator has killed it, which drops its future. Like a crash of the proxy, that is
-    /// safe at any point.
+    /// safe at any point. Only a fence needs more: the caller must keep it until the server has ended the statement.
     pub async fn until_killed<F: Future>(&self, session: Pin<Box<F>>) -> Option<F::Output> {
         tokio::select! {
             biased;

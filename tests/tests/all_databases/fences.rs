@@ -3,6 +3,7 @@
 //!
 //! Uses dedicated servers, because some fences cover a whole database.
 
+use atone_tests::api::atone;
 use atone_tests::mysql::{self, raw::Capabilities};
 use atone_tests::postgres::{Raw, message, script::play};
 use atone_tests::servers::binaries::Profile;
@@ -277,6 +278,38 @@ impl Place {
         assert_eq!(self.fence_but(&third).await, "");
     }
 
+    /// Kills a session while its procedure waits at the gate. On PostgreSQL, the procedure survives the cancel request.
+    async fn a_fence_outlasts_its_killed_session(&self) {
+        let mut gate = self.direct().await;
+        let mut app = self.app("SELECT 1").await;
+        let mut procedure = "slow";
+        if self.postgres {
+            procedure = "stubborn";
+            let body = "BEGIN UPDATE gate SET v = v + 1; EXCEPTION WHEN query_canceled THEN UPDATE gate SET v = v + 1; END; \
+                UPDATE t SET v = v + 1 WHERE id = 1; COMMIT;";
+            let create =
+                format!("CREATE PROCEDURE stubborn() LANGUAGE plpgsql AS $$BEGIN COMMIT; {body} END$$");
+            app.query(&create).await.unwrap();
+        }
+        let own_id = if self.postgres { "SELECT pg_backend_pid()" } else { "SELECT CONNECTION_ID()" };
+        let id = app.query(own_id).await.unwrap().concat().concat();
+        run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
+        let call = tokio::spawn(async move { app.query(&format!("CALL {procedure}()")).await });
+
+        // After one renewal of the fence, the procedure has reached the gate.
+        let first = self.fence_but("").await;
+        let mut holder = self.fence_but(&first).await;
+        let kill = ["sessions", "kill", self.kind.resource(), &id];
+        assert_eq!(atone(&self.coordinator.url(), &kill).unwrap().0, 0);
+        call.await.unwrap().unwrap_err();
+        if self.postgres {
+            holder = self.fence_but(&holder).await;
+            assert_ne!(holder, "");
+            gate.query("COMMIT").await.unwrap();
+        }
+        assert_eq!(self.fence_but(&holder).await, "");
+    }
+
     async fn a_fence_of_a_dead_proxy_can_be_ended(&mut self) {
         let (mut gate, mut app) = (self.direct().await, self.app("SELECT 1").await);
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
@@ -337,4 +370,12 @@ async fn postgres_15() {
 #[ignore = "full tier"]
 async fn postgres_18() {
     on(Kind::Pg18).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn a_fence_outlasts_its_killed_session() {
+    for kind in [Kind::Pg15, Kind::Maria] {
+        Place::new(kind).await.a_fence_outlasts_its_killed_session().await;
+    }
 }

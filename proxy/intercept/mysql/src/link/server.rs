@@ -30,6 +30,7 @@ use atone_proxy_io::{
         scan::may_be_multi_statement,
     },
 };
+use atone_proxy_isolation::fence::Fence;
 use atone_sql::mysql::sql::identifier;
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
@@ -78,6 +79,8 @@ pub(crate) struct ServerConnection {
     pub tracked: StateTracker,
     /// Replaces the error of a statement that the proxy has interrupted as a deadlock victim.
     pub interrupts: Interrupts,
+    /// The fence around the running statement. It is kept here so that it outlasts the stages of a killed session.
+    pub fence: Option<Fence>,
     /// The state for the session's lock waits: the running statement with its timeouts, and the warnings and counts that the
     /// proxy's queries during a wait have overwritten.
     pub(super) waits: Waits,
@@ -107,6 +110,7 @@ impl ServerConnection {
             found: FoundRows::new(None),
             tracked: StateTracker::default(),
             interrupts: Interrupts::default(),
+            fence: None,
             waits: Waits::new(resource.clone()),
             capabilities,
             id,

@@ -273,12 +273,11 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
 
 /// Runs DDL whose tables are not known, once no table of the database has a global lock.
 async fn run_behind_whole_fence(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
-    let fence = match raise_fence(link, Reach::Everything).await {
-        Ok(fence) => fence,
-        Err(failure) => return link.fail(&failure).await,
-    };
+    if let Err(failure) = raise_fence(link, Reach::Everything).await {
+        return link.fail(&failure).await;
+    }
     let relayed = tx.relay(link, command).await.map(drop);
-    lift_fence(&mut link.server, fence, relayed).await
+    lift_fence(&mut link.server, relayed).await
 }
 
 /// The tables of a schema that the session's account can see. `None` if they cannot be listed: the schema's name is not plain

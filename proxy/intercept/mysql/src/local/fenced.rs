@@ -15,7 +15,7 @@ use crate::{
 };
 use atone_proxy_branch::ClientError;
 use atone_proxy_database::Reach;
-use atone_proxy_isolation::{ddl_queue, fence::Fence, server_wait::WaitKind};
+use atone_proxy_isolation::{ddl_queue, server_wait::WaitKind};
 use std::time::Instant;
 
 /// Whether the statement may end the transaction that it runs in.
@@ -53,11 +53,11 @@ pub(crate) async fn run_fenced(
 ) -> Result<(), End> {
     let command = &statement.command;
     let reach = reach_of(link, statement).await?;
-    let fence = match check_and_fence(link, tx, reach.clone()).await {
-        Ok(fence) => fence,
+    match check_and_fence(link, tx, reach.clone()).await {
+        Ok(()) => {}
         Err(Stop::Refused(failure)) => return link.fail(&failure).await,
         Err(Stop::End(end)) => return Err(end),
-    };
+    }
 
     // A procedure may PREPARE statements anew, so the proxy may have to forget the names that it knows.
     invalidate_prepared(link, statement.plan(), &reach);
@@ -67,7 +67,7 @@ pub(crate) async fn run_fenced(
     // The statement may have committed, and begun another transaction. So the transaction gives up its reservations, which are
     // its places in the queues for global locks. Rows that stay locked are still checked at the commit.
     tx.reservations.release();
-    if !lift_fence(&mut link.server, fence, relayed).await? {
+    if !lift_fence(&mut link.server, relayed).await? {
         // The statement has failed. An error does not show whether a transaction is still open, which the proxy's next BEGIN
         // would commit. So this pings the server. The code 0 stands for an error whose number is not known.
         tx.forget_if_ended(link, 0).await?;
@@ -76,11 +76,7 @@ pub(crate) async fn run_fenced(
 }
 
 /// Checks the writes so far and raises a fence. If either fails, the local transaction is rolled back.
-pub(crate) async fn check_and_fence(
-    link: &mut Link,
-    tx: &mut Transaction,
-    reach: Reach,
-) -> Result<Option<Fence>, Stop> {
+pub(crate) async fn check_and_fence(link: &mut Link, tx: &mut Transaction, reach: Reach) -> Result<(), Stop> {
     if let Check::Failed(failure) = check_so_far(link, tx).await? {
         return Err(failure.into());
     }
@@ -93,10 +89,10 @@ pub(crate) async fn check_and_fence(
     }
 }
 
-/// Raises a fence. `None`: the statement reaches no table.
-pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<Option<Fence>, ClientError> {
+/// Raises a fence, unless the statement reaches no table. It stands until `lift_fence`.
+pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<(), ClientError> {
     if reach.is_nothing() {
-        return Ok(None);
+        return Ok(());
     }
 
     // Raising the fence may have to wait for the global transactions that have locks in those tables. With `Optional`, the
@@ -105,22 +101,18 @@ pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<Option<
     let raised = ddl_queue::raise_fence(site, link.lock_wait(), link.interrupter());
     let waited = Box::pin(link.waiter().wait(WaitKind::Optional, Instant::now(), raised)).await;
     let fenced = waited.map_err(|stopped| ClientError::stopped(&stopped))?;
-    fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
+    link.server.fence = Some(fenced.map_err(|error| ClientError::local_write_check(&error))?);
+    Ok(())
 }
 
 /// Lifts the fence once the statement has ended, and returns `relayed`, the result of relaying it. `Err` there means that the
 /// session is ending.
-pub(crate) async fn lift_fence<T>(
-    server: &mut ServerConnection,
-    fence: Option<Fence>,
-    relayed: Result<T, End>,
-) -> Result<T, End> {
-    if let Some(fence) = fence {
-        if relayed.is_err() {
-            // The statement may keep running without its client, so the fence must stay until the server has closed the
-            // connection.
-            server.packets.close_and_wait().await;
-        }
+pub(crate) async fn lift_fence<T>(server: &mut ServerConnection, relayed: Result<T, End>) -> Result<T, End> {
+    if relayed.is_err() && server.fence.is_some() {
+        // The statement may keep running without its client, so the fence must stay until the server has closed the connection.
+        server.packets.close_and_wait().await;
+    }
+    if let Some(fence) = server.fence.take() {
         fence.lift().await;
     }
     relayed

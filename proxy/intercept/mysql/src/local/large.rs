@@ -87,11 +87,11 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
 /// Runs an unanalysed query behind a fence around the whole database.
 pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
     match check_and_fence(link, tx, Reach::Everything).await {
-        Ok(fence) => {
+        Ok(()) => {
             // The query may have an UNLOCK TABLES, so the table locks count as released.
             link.state.tables_unlocked();
             let relayed = relay_large(link, length).await;
-            lift_fence(&mut link.server, fence, relayed).await?;
+            lift_fence(&mut link.server, relayed).await?;
 
             // It may have failed and left a transaction open. The code 0 stands for an error whose number is not known.
             tx.forget_if_ended(link, 0).await

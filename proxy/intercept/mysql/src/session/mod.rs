@@ -124,6 +124,12 @@ impl Session {
             {
                 tracing::warn!(error, "cannot interrupt the statement of a killed session");
             }
+
+            // The statement may outlast the interrupt, so its fence must stand until the server has ended it.
+            if self.link.server.fence.is_some() {
+                drop(self.link.client);
+                self.link.server.packets.close_and_wait().await;
+            }
             return;
         };
         match end {

@@ -158,6 +158,13 @@ impl Session {
         } else if let Err(error) = self.link.server.cancellable.interrupt()().await {
             tracing::warn!(error, "cannot cancel the statement of a killed session");
         }
+
+        // The statement may outlast the cancel request, as a procedure does that handles `query_canceled`. So its fences must
+        // stand until the server has ended it.
+        if self.fences.any() {
+            drop(self.link.client);
+            self.link.server.packets.close_and_wait().await;
+        }
     }
 
     /// One turn of the session loop: a period of interception, or one event of the relay.
