@@ -15,7 +15,7 @@
 
 use crate::{
     table::{ColumnKind, Conversion, Storage},
-    token::{Cursor, Dialect, Kind, Token, TokenList},
+    token::{Cursor, Dialect, Kind, Token},
 };
 
 /// Words that constrain or compute a column, or give it a type that cannot be captured.
@@ -59,24 +59,28 @@ pub struct Redefinition {
 }
 
 /// What these clauses of an ALTER TABLE add or redefine. `None` if a clause is certainly not additive.
-pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
-    // The dialects differ in nothing that is read here.
-    let list = TokenList::new(sql, clauses.to_vec(), Dialect::MySql);
+pub fn additive(clauses: Cursor<'_>) -> Option<Extension> {
+    let sql = clauses.sql();
     let mut extension = Extension::default();
-    for clause in list.cursor().without_semicolons().items() {
+    for clause in clauses.without_semicolons().items() {
         // `rest` is the clause without its verb, and without an optional `COLUMN` and `IF NOT EXISTS`.
         let rest = clause.skip(1).after("COLUMN");
         let rest = rest.skip(if rest.is_phrase(0, "IF NOT EXISTS") { 3 } else { 0 });
         let all = words(sql, rest.tokens());
         let verb = clause.lower_name(0)?;
 
+        // PostgreSQL has no `ADD KEY` or `ADD INDEX`, so those words name a column there, as any word after COLUMN does.
+        let may_add_index = clause.dialect() == Dialect::MySql;
+        let is_column =
+            |name: &str| !is_among(name, OTHER_OBJECTS) || (clause.is(1, "COLUMN") && name != "(");
+
         // An option, an index or a new column needs nothing more. MODIFY, ALTER … TYPE and CHANGE redefine a column, but CHANGE
         // only if it keeps the name. `all` has the words after the verb.
         let (column, definition) = match (&*verb, &Vec::from_iter(all.iter().map(String::as_str))[..]) {
             // `ALGORITHM [=] name` and `LOCK [=] name` only say how MySQL runs the DDL.
             ("algorithm" | "lock", rest) if rest.len() <= 2 => continue,
-            ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if indexes_columns(rest) => continue,
-            ("add", [name, kind, ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest.skip(1)) => {
+            ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if may_add_index && indexes_columns(rest) => continue,
+            ("add", [name, kind, ..]) if is_column(name) && may_be_omitted(rest.skip(1)) => {
                 extension.added_types.push(name_of(kind));
                 extension.changes_columns = true;
                 continue;
@@ -90,7 +94,7 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
         let column = name_of(column);
 
         // Collect every token that spells the column's name, in whatever case.
-        let written = clauses.iter().map(|token| String::from_utf8_lossy(token.text(sql)));
+        let written = clauses.tokens().iter().map(|token| String::from_utf8_lossy(token.text(sql)));
         let spellings =
             written.map(|text| unquoted(&text).to_owned()).filter(|text| text.eq_ignore_ascii_case(&column));
         let spellings = spellings.collect();
@@ -101,9 +105,8 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
 }
 
 /// Like `additive`, for what follows the table's name in a CREATE INDEX that is not unique.
-pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
-    let list = TokenList::new(sql, definition.to_vec(), Dialect::MySql);
-    let all = list.cursor();
+pub fn additive_index(all: Cursor<'_>) -> Option<Extension> {
+    let sql = all.sql();
     if !indexes_columns(all) {
         return None;
     }
@@ -228,9 +231,11 @@ fn may_be_omitted(definition: Cursor<'_>) -> bool {
 fn indexes_columns(definition: Cursor<'_>) -> bool {
     let Some(parts) = definition.top_level().find_map(|at| definition.inside(at)) else { return false };
 
-    // The only parentheses allowed are those of a prefix length, as in `name(10)`.
-    let is_prefix =
-        |at: usize| at > 0 && parts.is_call(at - 1) && parts.one(at + 1).text().parse::<u32>().is_ok();
+    // The only parentheses allowed are those of MySQL's prefix length, as in `name(10)`. On PostgreSQL that would be a call.
+    let is_prefix = |at: usize| {
+        let has_length = parts.inside(at).is_some_and(|length| length.text().parse::<u32>().is_ok());
+        parts.dialect() == Dialect::MySql && at > 0 && parts.is_call(at - 1) && has_length
+    };
     !definition.has("WHERE PARTITION PARTITIONING")
         && parts.indexes().all(|at| !parts.is_punct(at, b'(') || is_prefix(at))
 }

@@ -76,9 +76,9 @@ impl<'s> Ddl<'s> {
         // `at` is just after the only relation's name. The tokens from there on decide whether the statement may be additive.
         let altered = (!is_list).then(|| all.name(at - 1).unwrap_or_default());
         let extension = if all.is(0, "ALTER") {
-            additive(all.sql(), all.skip(at).tokens())
+            additive(all.skip(at))
         } else if all.is_phrase(0, "CREATE INDEX") {
-            additive_index(all.sql(), all.skip(at).tokens())
+            additive_index(all.skip(at))
         } else {
             None
         };
@@ -180,6 +180,44 @@ mod tests {
             ("CREATE UNIQUE INDEX i ON t (a)", false),
         ] {
             assert_eq!(Ddl::read(text).unwrap().extension.is_some(), is_additive, "{text}");
+        }
+    }
+
+    #[test]
+    fn no_call_in_an_index_passes_for_a_prefix_length() {
+        for arguments in ["10", "100, n", "2 * n", "n, 2"] {
+            for columns in ["f(#)", "a, f(#)", "f(#) DESC, a"] {
+                let text = format!("CREATE INDEX ON t ({})", columns.replace('#', arguments));
+                assert_eq!(Ddl::read(&text).unwrap().extension, None, "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_column_is_judged_alike_under_every_name() {
+        let extension = |verb: &str, name: &str, definition: &str| {
+            let text = format!("ALTER TABLE t {verb} {name} {definition}");
+            Ddl::read(&text).unwrap().extension
+        };
+        for name in ["key", "index", "fulltext", "period", "system", "spatial", "vector", "partition"] {
+            for kind in ["int", "varchar(36)", "numeric(9, 2)"] {
+                for rule in
+                    ["", "NOT NULL", "NOT NULL DEFAULT '1'", "UNIQUE", "DEFAULT f()", "REFERENCES p (id)"]
+                {
+                    let definition = format!("{kind} {rule}");
+                    let expected = extension("ADD COLUMN", "plain", &definition);
+                    for verb in ["ADD COLUMN", "ADD COLUMN IF NOT EXISTS"] {
+                        assert_eq!(
+                            extension(verb, name, &definition),
+                            expected,
+                            "{verb} {name} {definition}"
+                        );
+                    }
+
+                    // Without COLUMN, such a word may begin something else, so the statement waits.
+                    assert_eq!(extension("ADD", name, &definition), None, "ADD {name} {definition}");
+                }
+            }
         }
     }
 

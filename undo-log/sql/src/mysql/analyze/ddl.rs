@@ -131,7 +131,7 @@ fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     }
 
     // `additive` returns an extension if all clauses look additive. Any other ALTER takes the table.
-    if let Some(extension) = additive(clauses.sql(), clauses.tokens()) {
+    if let Some(extension) = additive(clauses) {
         return Some(Taken::Extended(table, extension));
     }
     let other = second_table(clauses);
@@ -169,7 +169,7 @@ fn created(tokens: Cursor<'_>) -> Option<Taken> {
     } else if tokens.is(0, "INDEX FULLTEXT SPATIAL") {
         let target = tokens.skip(tokens.find("ON")? + 1);
         let table = TableName::at(target, 0)?;
-        Some(match additive_index(target.sql(), target.tokens()) {
+        Some(match additive_index(target) {
             Some(extension) => Taken::Extended(table, extension),
             None => Taken::Tables(vec![table]),
         })
