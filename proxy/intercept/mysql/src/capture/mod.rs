@@ -1,8 +1,9 @@
 //! Row capture: runs a planned write, and finds the rows that it has changed.
 //!
 //! A write to one table whose rows are known in advance is captured directly: a locking read takes the before images, and the
-//! after images are read once, at COMMIT. For any other write, the rows that it may change are watched, and are compared before
-//! and after it. A local write needs only its keys, which [`capture_keys`] reads in the round trip that runs it.
+//! after images are read once, at COMMIT. Only a write by key may read its after image at once (`by_key`). For any other write,
+//! the rows that it may change are watched, and are compared before and after it. A local write needs only its keys, which
+//! [`capture_keys`] reads in the round trip that runs it.
 //!
 //! | Module | Job |
 //! |---|---|
