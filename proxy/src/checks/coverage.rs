@@ -312,7 +312,7 @@ pub(crate) async fn report(
     let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
     let catalog = Catalog { by_name, functions, dialect: account.dialect, rules };
 
-    let mut coverage = catalog.coverage(account.mode);
+    let mut coverage = catalog.coverage(&entries, account.mode);
     coverage.unknown_required_accounts = unknown_required_accounts;
 
     // Then take the rights of the application's account into account.
@@ -388,7 +388,7 @@ struct Catalog<'a> {
 
 impl Catalog<'_> {
     /// Judges each table by the catalog and the configuration.
-    fn coverage(&self, mode: Mode) -> Coverage {
+    fn coverage(&self, all: &[Entry], mode: Mode) -> Coverage {
         let rules = self.rules;
         let entries = || self.by_name.values().copied();
 
@@ -404,7 +404,7 @@ impl Catalog<'_> {
         let mut coverage = Coverage {
             account: None,
             verdicts: Vec::new(),
-            tables: self.by_name.len(),
+            tables: all.len(),
             scanned: scanned.into_iter().collect(),
             scans,
             invalid_counters: self.invalid_counters(),
@@ -428,7 +428,8 @@ impl Catalog<'_> {
             unknown_required_accounts: Vec::new(),
         };
         coverage.verdicts =
-            entries().map(|entry| TableVerdict::of(entry, &self.gaps(entry), &coverage, mode)).collect();
+            all.iter().map(|entry| TableVerdict::of(entry, &self.gaps(entry), &coverage, mode)).collect();
+        coverage.verdicts.sort_by(|one, other| one.table.cmp(&other.table));
         coverage
     }
 

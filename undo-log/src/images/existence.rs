@@ -24,7 +24,6 @@ pub fn existence_keys<'t>(table: &'t Table, row_key: &[u8]) -> Vec<(&'t str, Vec
                     Some(number) => bytes.push_value(&number.to_be_bytes()),
                     None => bytes.push_value(value),
                 },
-                // `true` selects the encoding of a foreign key's values.
                 kind => mysql::push_part(&mut bytes, kind, value, Compared::AcrossForeignKey),
             }
         }

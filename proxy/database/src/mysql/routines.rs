@@ -67,7 +67,6 @@ impl MySql {
             }
             let Routine { kind, schema, name } = &routine;
 
-            // `in_time` gives the query a timeout.
             let why = match effects_of(self.with_catalog_timeout(self.show_create(&routine)).await?) {
                 Ok(effects) => {
                     open.extend(Routine::called_by(&effects, schema, writers));

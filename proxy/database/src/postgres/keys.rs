@@ -346,18 +346,19 @@ mod tests {
     fn index(name: &str, whole: bool, parts: &[(Option<&str>, bool)]) -> Index {
         let part = |(column, image): &(Option<&str>, bool)| Part {
             column: column.map(str::to_owned),
-            image: *image,
+            is_bytewise: *image,
             deterministic: true,
             collated: true,
-            native: true,
-            own: false,
-            kind: (25, "pg_catalog.text".into()),
+            has_builtin_equality: true,
+            has_own_equality: false,
+            type_oid: 25,
+            type_name: "pg_catalog.text".into(),
         };
         let parts = parts.iter().map(part).collect();
         Index {
             oid: 1,
             name: name.into(),
-            whole,
+            covers_all_rows: whole,
             nulls_equal: false,
             partial: name == "partial",
             deferrable: false,

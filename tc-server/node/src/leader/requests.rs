@@ -303,7 +303,7 @@ impl Leader {
             Err(refusal) => return Answer::Refused(refusal),
         };
         let connection = Connection::new(&*resource, session);
-        let wants = || wants(resource.as_str().into(), &keys, &shared).collect();
+        let lock_requests = || wants(resource.as_str().into(), &keys, &shared).collect();
 
         // Build the log entry. Its kind depends on which of two optional values the branch has: `undo_key`, the secret that signs
         // its undo record, and `lineage`, the random identity of its database.
@@ -324,10 +324,12 @@ impl Leader {
         // the fence without a wait, and must not queue behind the requests that the fence blocks.
         let has_waiters = self.memory().waiters.len() > 0;
         let renews_fence = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
-        let must_queue = has_waiters && !renews_fence && {
-            let wants: Vec<LockRequest> = wants();
-            self.with(|state, memory| memory.waiters.must_queue(xid, &wants, state))
-        };
+        let mut wants: Vec<LockRequest> = Vec::new();
+        let mut must_queue = false;
+        if has_waiters && !renews_fence {
+            wants = lock_requests();
+            must_queue = self.with(|state, memory| memory.waiters.must_queue(xid, &wants, state));
+        }
 
         // Otherwise propose the entry at once, and queue only if that meets an active holder. A holder that is rolling back is
         // not awaited, because its undo may need the row locks of this branch.
@@ -342,8 +344,8 @@ impl Leader {
                 }
                 return answer;
             }
+            wants = lock_requests();
         }
-        let mut wants = wants();
         loop {
             // A fence may refuse the entry although none of its keys is held. The request then waits for that fence too.
             let answer = self.wait_for_locks(xid, &wants, connection.clone(), &entry, deadline).await;

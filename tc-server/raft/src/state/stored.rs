@@ -157,7 +157,6 @@ fn rebuild_locks(transactions: &mut BTreeMap<Xid, Arc<Transaction>>) -> Locks {
             continue;
         }
         for branch in Arc::make_mut(tx).branches.values_mut() {
-            // The `bool` says whether the keys are locked in shared mode.
             locks.take(&branch.resource, &mut branch.keys, Mode::Exclusive, *xid);
             locks.take(&branch.resource, &mut branch.shared, Mode::Shared, *xid);
         }

@@ -3,8 +3,6 @@
 //! They are wrong after the proxy has run queries of its own behind the client's statement (`super::diagnostics`). The saved
 //! `Diagnostics` have ROW_COUNT() (`rows`) and FOUND_ROWS() (`found`). After warnings, `reply` also has the raw replies to four
 //! SHOW statements.
-//! | 2 | `SHOW COUNT(*) WARNINGS` |
-//! | 3 | `SHOW COUNT(*) ERRORS` |
 //!
 //! Such a SHOW statement gets the saved reply, and never reaches the server. A SELECT of diagnostic values runs on the server,
 //! which gives the reply its form, and the proxy puts the saved values into its row.

@@ -21,10 +21,11 @@ pub fn names_schema(text: &[u8]) -> bool {
     }
     stream(text, SqlMode::default()).any(|token| {
         let Ok(token) = token else { return true };
-        let word = token.text(text);
-        let word = word.strip_prefix(b"`").and_then(|inner| inner.strip_suffix(b"`")).unwrap_or(word);
-        let word = word.strip_prefix(b"\"").and_then(|inner| inner.strip_suffix(b"\"")).unwrap_or(word);
-        matches!(token.kind, Kind::Word | Kind::Quoted | Kind::String) && word.eq_ignore_ascii_case(b"atone")
+        let name = match token.text(text) {
+            [b'`', name @ .., b'`'] | [b'"', name @ .., b'"'] => name,
+            bare => bare,
+        };
+        matches!(token.kind, Kind::Word | Kind::Quoted | Kind::String) && name.eq_ignore_ascii_case(b"atone")
     })
 }
 
