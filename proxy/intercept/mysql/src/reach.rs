@@ -51,7 +51,7 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
     // service account is disconnected.
     let if_catalog_fails = if has_no_call { SideEffect::Nothing } else { SideEffect::Writes };
 
-    // The default schema is not known yet.
+    // Look the names up in the cache, at first without the session's default schema (`None`).
     let must_be_fresh = false;
     let Ok(mut writers) = link.mysql.writers(names, None, must_be_fresh).await else {
         return Ok(if_catalog_fails);
@@ -125,10 +125,11 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
         return Reach::only([].into());
     }
 
-    // Choose the names to look up. Usually `objects` suffices, which has only those that may be tables, views or routines. In
-    // MariaDB's Oracle mode a function is called without parentheses. So every name counts under `unreadable` settings, which are
-    // those that rule out capture, as that mode does. A name outside ASCII can be looked up only if it is UTF-8.
+    // Usually only the `objects` are looked up, which are the names that may be tables, views or routines. Under settings that the
+    // proxy does not support, every name counts: in MariaDB's Oracle mode, for example, a function is called without parentheses.
     let names = if settings.unreadable.is_none() { plan.objects() } else { plan.names() };
+
+    // A name outside ASCII can be looked up only if it is UTF-8.
     let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
     let Some(names) = names else { return Reach::Everything };
     let schema = schema.as_ref().map(|schema| schema.to_lowercase());

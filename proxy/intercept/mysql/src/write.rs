@@ -37,12 +37,13 @@ pub(crate) async fn run_write(
     let scope = tx.scope();
     let is_first_run = rerun.begin();
 
-    // Announce the write. Outside a global transaction, one that reaches no enlisted table is only relayed, unless its sources
-    // must be checked. The first global write to its table waits until `_running` is dropped.
     if is_first_run && scope == Scope::Global {
+        // List the write for operators, and make a global commit wait for its branch.
         tx.show_statement(statement.plan());
         tx.open_branch(link);
     } else if is_first_run {
+        // A local write that reaches no enlisted table is only relayed, unless its sources must be checked. Meanwhile the first
+        // global write to its table waits, until `_running` is dropped.
         let may_read_undecided = statement.plan().has_sources() && tx.isolation != Isolation::ReadUncommitted;
         if !may_read_undecided && let Some(_running) = admit_unchecked(link, statement).await {
             return link.relay(&statement.command).await.map(|_| Attempt::Answered);
@@ -103,15 +104,16 @@ pub(crate) async fn run_write(
         rerun.set_up(restart_for(link, tx, statement, reserved).await?);
     }
 
-    // Run it, and keep the reservations of the rows that it has changed. `write_mark` is the moment before the write, which the
-    // check of a duplicate-key error needs. After such an error (`Duplicate`), InnoDB keeps a shared lock on the existing row, so
-    // that reservation may stay too.
+    // Run it. The check of a duplicate-key error needs to know the moment before the write.
     let recorded_before = tx.recorded();
     tx.write_mark = link.resource.undecided.mark();
     let attempt = match scope {
         Scope::Global => write_in_global(link, tx, statement, &input, rerun).await?,
         Scope::Local => boxed(|| write_in_local(link, tx, statement, &input, rerun)).await?,
     };
+
+    // Keep the reservations of the rows that it has changed. After a duplicate-key error, InnoDB keeps a shared lock on the
+    // existing row, so that reservation may stay too.
     if attempt != Attempt::Repeat {
         keep_written(link, tx, recorded_before, attempt == Attempt::Duplicate);
     }

@@ -442,11 +442,11 @@ impl Packets {
     }
 
     /// Like [`Self::hold`], within a size limit and the memory budget.
-    pub fn hold_up_to(&mut self, limit: usize) {
+    pub fn buffer_up_to(&mut self, limit: usize) {
         self.held.push(Held { bytes: Vec::new(), limit, may_be_refused: true, overflow: None, filter: None });
     }
 
-    /// Like [`Self::hold_up_to`], for the reply of a write that has committed by then, and so cannot be refused for the budget.
+    /// Like [`Self::buffer_up_to`], for the reply of a write that has committed by then, and so cannot be refused for the budget.
     pub fn hold_committed_up_to(&mut self, limit: usize) {
         self.held.push(Held {
             bytes: Vec::new(),
@@ -457,7 +457,7 @@ impl Packets {
         });
     }
 
-    /// Like [`Self::hold_up_to`], but the filter may let some writes pass earlier.
+    /// Like [`Self::buffer_up_to`], but the filter may let some writes pass earlier.
     pub fn hold_filtered(&mut self, limit: usize, filter: impl Filter) {
         self.held.push(Held {
             bytes: Vec::new(),

@@ -119,16 +119,8 @@ pub(crate) async fn capture_by_key(
     let table_index = branch.table(&plan.entry);
     let table = table_of(&plan.entry)?;
 
-    // Build the multi-statement. The after image's query clears the write's warnings, and only a second run could get them back.
-    // So that query is added only if the write can run again. `image_of_inserts` builds it, because that reads rows by their
-    // keys. `Batch` has the write with the queries before it.
-    let reads_after_image = job.autocommit && write.verb == Verb::Update && job.is_repeatable();
-    let after_query = match &plan.named {
-        Some(key) if reads_after_image => {
-            mysql_images::image_of_inserts(table, std::slice::from_ref(key)).pop()
-        }
-        Some(_) | None => None,
-    };
+    // Build the multi-statement. `Batch` has the write with the queries before it.
+    let after_query = after_image_query(table, job);
     let Some(mut batch) = Batch::new(link, job) else { return Ok(Shortcut::NeedsSteps) };
     if let Some(query) = &after_query {
         batch.payload.extend_from_slice(b"\n; ");
@@ -136,9 +128,10 @@ pub(crate) async fn capture_by_key(
     }
 
     // Run it. In autocommit, also get the server's count of opened tables. An unchanged count is a cheap proof for the commit
-    // that no DDL has run. `split` takes the results from the write's own onward, so the last one left in `leading` is the before
-    // image.
+    // that no DDL has run.
     let (mut leading, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
+
+    // `split` takes the results from the write's own onward, so the last one left in `leading` is the before image.
     let from_write = batch.split(link, &mut leading);
     let Some(Replies { before_rows, ok, payload, after_image }) = Replies::read(leading.pop(), from_write)?
     else {
@@ -151,8 +144,7 @@ pub(crate) async fn capture_by_key(
         return start_over(&mut link.server, job).await;
     }
 
-    // Decode the images, and fail unless the write has matched as many rows as were read. Without usable after images, phase one
-    // reads them.
+    // Decode the images, and fail unless the write has matched as many rows as were read.
     let (before, _) = before_images(plan, table, before_rows)?;
     verify_count(&link.server, plan, before.len(), &ok)?;
     let after = match after_image {
@@ -164,7 +156,8 @@ pub(crate) async fn capture_by_key(
     };
     let has_same_keys = |after: &Vec<_>| after.iter().map(key_of).eq(before.iter().map(key_of));
 
-    // An autocommit write is the whole branch, so these are all its after images. A DELETE has none.
+    // An autocommit write is the whole branch, so these are all its after images. A DELETE has none. If they are left at `None`,
+    // as when the query has found other rows than were captured, phase one reads them.
     let statement = &mut branch.specific.last_statement;
     statement.after = match write.verb {
         Verb::Delete => job.autocommit.then(AfterImages::default),
@@ -193,6 +186,19 @@ pub(crate) async fn capture_by_key(
         payload
     };
     Ok(Shortcut::Captured(Ran { payload, ok: final_ok, returned: None, diagnostics: None, step: None }))
+}
+
+/// The query for the after image, if it is to follow the write in the same multi-statement. That saves an autocommit UPDATE a
+/// round trip at its commit.
+fn after_image_query(table: &Table, job: Job<'_>) -> Option<String> {
+    // The query clears the write's warnings, and only a second run could get them back. So the write must be repeatable.
+    if !job.autocommit || job.plan.write.verb != Verb::Update || !job.is_repeatable() {
+        return None;
+    }
+
+    // Despite its name, `image_of_inserts` reads any rows by their keys.
+    let key = job.plan.named.as_ref()?;
+    mysql_images::image_of_inserts(table, std::slice::from_ref(key)).pop()
 }
 
 /// Runs a write whose before image an earlier `SELECT … FOR UPDATE` of the transaction has read, if there is such an image.

@@ -28,8 +28,10 @@ pub(crate) async fn read_inserts(
 ) -> Result<AfterImages, CommitError> {
     let lookups = inserted_rows(branch, table)?;
 
-    // The two `false` switch off the checks `counts_opens` and `checks_step`, which `read_after_images` makes at the commit.
-    read_and_resolve(server, branch, lookups, false, false).await
+    // `read_after_images` makes these two checks at the commit.
+    let counts_opens = false;
+    let checks_step = false;
+    read_and_resolve(server, branch, lookups, counts_opens, checks_step).await
 }
 
 /// The queries for some rows of one table.
@@ -57,7 +59,7 @@ fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, C
     // Table by table, put as many INSERTs into one lookup as a single query can read. A large INSERT gets a lookup of its own.
     for mut rest in unread.chunk_by(|one, next| one.1 == next.1) {
         let table = rest[0].1;
-        let description = description(branch, rest[0].1)?;
+        let description = description(branch, table)?;
         while !rest.is_empty() {
             let count = mysql_images::inserts_at_once(description, rest.iter().map(|(.., keys)| *keys));
             let now;
@@ -119,7 +121,8 @@ async fn read_and_resolve(
         let queries = Vec::from_iter(step_query.into_iter().chain(images));
         let (results, opened) = server.query_counting_opens(&queries, counts_opens).await?;
         if opened.is_some() {
-            (branch.specific.last_statement.opened, counts_opens) = (opened, false);
+            branch.specific.last_statement.opened = opened;
+            counts_opens = false;
         }
         let mut results = results.into_iter();
         if std::mem::take(&mut checks_step) {
@@ -179,8 +182,7 @@ pub(crate) async fn read_after_images(
                 want(*table, to);
             }
             Change::Resolved(table, rows) => rows.iter().for_each(|row| want(*table, row)),
-            // `inserted_rows` covers the first kind. Only PostgreSQL has the second, and a row that is only locked needs no
-            // image.
+            // `inserted_rows` below covers `Inserted`. Only PostgreSQL has `Returned`. A row that is only `Locked` needs no image.
             Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
     }

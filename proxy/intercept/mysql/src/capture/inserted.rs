@@ -72,51 +72,18 @@ pub(crate) async fn capture_inserted(
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
 
     // Read the state before the statement. For a table without a key, that is its `baseline` (`super::keyless`). Otherwise it is
-    // the rows that an upsert may overwrite: `write.conflict` says whether the INSERT keeps, updates or replaces an existing row.
-    //
-    // `watch` has the watched rows of each table. Its first table is the INSERT's own, and the others are those that a cascade
-    // reaches. A hit is a table row that has some of the evaluated unique values.
+    // the rows that an upsert may overwrite. The first table of `watch` is the INSERT's own, and the others are those that a
+    // cascade reaches.
     let mut watch = Watch::default();
-    let mut hits = Vec::new();
     watch.table(&plan.entry);
-    let mut baseline = None;
-    if table.is_keyless() {
-        baseline = Some(Baseline::read(link, &probes, whole_rows).await?);
-    } else if write.conflict != Conflict::Keep {
-        // Only values that exist are locked, because the lock for a missing one would cover a gap. `Visibility::Latest` lets the
-        // service account see uncommitted rows too.
-        let existing =
-            find_by_values(link, &probes, &probes.all(), ProbeConnection::Service(Visibility::Latest))
-                .await?;
-        let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
-        hits =
-            find_by_values(link, &probes, &Vec::from_iter(existing), ProbeConnection::Session("FOR UPDATE"))
-                .await?;
-
-        // Watch these rows, and the children that cascades may reach from them. `effect` is what the INSERT may do to a
-        // conflicting row: delete it, or change certain columns.
-        let effect = given.effect.clone();
-        let written = Written {
-            entry: plan.entry.clone(),
-            rows: hits.iter().map(|hit| hit.row.clone()).collect(),
-            effect,
-        };
-        watch_with_children(link, branch, &mut watch, vec![written]).await?;
-        read_before(link, &mut watch).await?;
-    }
-
-    // Choose the statement's text. It is rewritten if its queries need locking clauses, or if evaluated values must be written
-    // into it.
-    let mut rewritten =
-        given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
-
-    // A baseline is `Proved` if the evaluated values can serve as the images of the new rows. MySQL may convert a parameter to
-    // the type that it had in an earlier run. The proof that the evaluated values are the stored ones holds only for literals, so
-    // a prepared statement is sent as text.
-    let is_proved = matches!(baseline, Some(Baseline::Proved(_)));
-    if is_proved && rewritten.is_none() && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
-        rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
-    }
+    let baseline =
+        if table.is_keyless() { Some(Baseline::read(link, &probes, whole_rows).await?) } else { None };
+    let hits = if !table.is_keyless() && write.conflict != Conflict::Keep {
+        watch_conflicting_rows(link, branch, job, &probes, &mut watch).await?
+    } else {
+        Vec::new()
+    };
+    let rewritten = rewritten_statement(link, job, &probes, baseline.as_ref());
 
     // Run it. The write's warnings are saved, because the next queries overwrite them.
     let may_generate_keys = table.auto_increment.is_some();
@@ -134,6 +101,59 @@ pub(crate) async fn capture_inserted(
     }
     let compared = compare_inserted(link, branch, job, &probes, watch, hits, &ran).await;
     Ok((ran, compared))
+}
+
+/// Locks and watches the rows that an upsert or REPLACE may overwrite, and the children that cascades may reach from them. Returns
+/// the *hits*: the table's rows that have some of the evaluated unique values.
+async fn watch_conflicting_rows(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+    probes: &Probes<'_>,
+    watch: &mut Watch,
+) -> Result<Vec<Hit>, WriteError> {
+    // Only values that exist are locked, because the lock for a missing one would cover a gap. `Visibility::Latest` lets the
+    // service account see uncommitted rows too.
+    let existing =
+        find_by_values(link, probes, &probes.all(), ProbeConnection::Service(Visibility::Latest)).await?;
+    let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
+    let hits =
+        find_by_values(link, probes, &Vec::from_iter(existing), ProbeConnection::Session("FOR UPDATE"))
+            .await?;
+
+    // `effect` is what the INSERT may do to a conflicting row: delete it, or change certain columns.
+    let written = Written {
+        entry: job.plan.entry.clone(),
+        rows: hits.iter().map(|hit| hit.row.clone()).collect(),
+        effect: probes.given.effect.clone(),
+    };
+    watch_with_children(link, branch, watch, vec![written]).await?;
+    read_before(link, watch).await?;
+    Ok(hits)
+}
+
+/// The text to run in place of the client's INSERT, if any.
+fn rewritten_statement(
+    link: &Link,
+    job: Job<'_>,
+    probes: &Probes<'_>,
+    baseline: Option<&Baseline>,
+) -> Option<String> {
+    // The INSERT's queries may need locking clauses, or evaluated values may have to be written into it.
+    let given = probes.given;
+    let rewritten =
+        given.locked_statement.clone().or_else(|| given.rewritten(job.plan, job.sql(), &probes.rows));
+    if rewritten.is_some() {
+        return rewritten;
+    }
+
+    // With a `Proved` baseline, the evaluated values serve as the images of the new rows. That proof holds only for literals,
+    // because MySQL may convert a parameter to the type that it had in an earlier run. So a prepared statement is sent as text.
+    let is_proved = matches!(baseline, Some(Baseline::Proved(_)));
+    if is_proved && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
+        return Some(probe::text_of(job.sql(), 0..job.sql().len(), &job.plan.write, &job.plan.params));
+    }
+    None
 }
 
 /// Runs the queries that evaluate the INSERT's values, and returns their rows.
@@ -162,15 +182,6 @@ async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<
 /// show that it has written no others.
 ///
 /// The first table of `watch` is the INSERT's own. `hits` are the rows that had its unique values before it ran.
-///
-/// For example, `stock` has a row for `'lamp'`, and an INSERT with `ON DUPLICATE KEY UPDATE n = n + 1` gives `'lamp'` and
-/// `'desk'`. The server counts 2 for the update and 1 for the insert, and reports 3. The proxy finds one changed row and one new
-/// row. Those explain all 3, so nothing is `unexplained`, and the capture is complete.
-///
-/// If the INSERT gives `'desk'` twice, the server also updates the new row, and reports 5. The proxy still finds one changed row
-/// and one new row, so one write is `unexplained`. The second `'desk'` can account for it, but so could a write to a row that the
-/// proxy has not seen. The capture then stands only if the statement has used exactly the evaluated values, and no unwatched
-/// committed row has one of them. With a count of 7, no repeated value could account for the rest, and the capture would fail.
 async fn compare_inserted(
     link: &mut Link,
     branch: &mut Branch,
@@ -185,33 +196,7 @@ async fn compare_inserted(
     let name = &job.plan.entry.name;
     let not_found = || unverified(name, HINT);
 
-    // Find the rows that have the INSERT's unique values. The lock is shared, because a stronger one than INSERT IGNORE has taken
-    // would deadlock with another such statement.
-    let found =
-        find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
-    watch.tables[0].found_again(found.iter().map(|hit| &hit.row));
-    read_after(link, &mut watch).await?;
-
-    // Add the found rows that were not watched, in the order of the statement's rows. `add_late_rows` decides whether each is
-    // new.
-    let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.tables[0].has(&hit.row)).collect();
-    in_order.sort_by_key(|hit| hit.lookups.first().map(|value| value.row));
-    add_late_rows(
-        link,
-        branch,
-        &mut watch.tables[0],
-        in_order.into_iter().map(|hit| hit.row.clone()).collect(),
-    )
-    .await?;
-    hits.extend(found);
-
-    // Find the rows to which the upsert has given a new primary key.
-    let moved: BTreeSet<_> =
-        watch.tables[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
-    if !moved.is_empty() {
-        let moved = images::read_keys(&mut link.server, probes.table, &Vec::from_iter(moved)).await;
-        add_late_rows(link, branch, &mut watch.tables[0], moved?).await?;
-    }
+    hits.extend(find_by_unique_values(link, branch, probes, &mut watch).await?);
 
     // `known_writes` is set only with IGNORE, which may skip any row. It is the exact number of inserts and updates: 2 for the
     // reply `Records: 3 Duplicates: 1`.
@@ -269,8 +254,84 @@ async fn compare_inserted(
         return record_differences(&link.resource, branch, differences, KeptRows::ReliedOn);
     }
 
-    // With RETURNING, the reply has no such count.
-    let affected = ran.returned.is_none().then_some(ok.affected);
+    let found = UpsertRows { tally: &tally, own, watched_keys: &watched_keys };
+    verify_upsert(link, branch, job, probes, ran, found).await?;
+    if must_reinsert {
+        differences[0].split_changed(replacements);
+    }
+    record_differences(&link.resource, branch, differences, KeptRows::ReliedOn)
+}
+
+/// After the INSERT: reads the watched rows again, and adds those that it has written under its unique values or a new primary
+/// key. Returns the rows that have its unique values now.
+async fn find_by_unique_values(
+    link: &mut Link,
+    branch: &Branch,
+    probes: &Probes<'_>,
+    watch: &mut Watch,
+) -> Result<Vec<Hit>, WriteError> {
+    // Find the rows that have the INSERT's unique values. The lock is shared, because a stronger one than INSERT IGNORE has taken
+    // would deadlock with another such statement.
+    let found =
+        find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
+    watch.tables[0].found_again(found.iter().map(|hit| &hit.row));
+    read_after(link, watch).await?;
+
+    // Add the found rows that were not watched, in the order of the statement's rows. `add_late_rows` decides whether each is
+    // new.
+    let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.tables[0].has(&hit.row)).collect();
+    in_order.sort_by_key(|hit| hit.lookups.first().map(|value| value.row));
+    add_late_rows(
+        link,
+        branch,
+        &mut watch.tables[0],
+        in_order.into_iter().map(|hit| hit.row.clone()).collect(),
+    )
+    .await?;
+
+    // Find the rows to which the upsert has given a new primary key.
+    let moved: BTreeSet<_> =
+        watch.tables[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
+    if !moved.is_empty() {
+        let moved = images::read_keys(&mut link.server, probes.table, &Vec::from_iter(moved)).await;
+        add_late_rows(link, branch, &mut watch.tables[0], moved?).await?;
+    }
+    Ok(found)
+}
+
+/// What the proxy has found of an upsert's rows.
+struct UpsertRows<'a> {
+    /// The statement's rows, counted by where they were found.
+    tally: &'a Tally,
+    /// How the rows of its own table differ.
+    own: &'a Difference,
+    /// The keys of that table's rows that have a before image.
+    watched_keys: &'a HashSet<Datum>,
+}
+
+/// Fails unless the rows that were `found` are all that an upsert or REPLACE has written.
+///
+/// For example, `stock` has a row for `'lamp'`, and an INSERT with `ON DUPLICATE KEY UPDATE n = n + 1` gives `'lamp'` and
+/// `'desk'`. The server counts 2 for the update and 1 for the insert, and reports 3. The proxy finds one changed row and one new
+/// row. Those explain all 3, so nothing is `unexplained`, and the capture is complete.
+///
+/// If the INSERT gives `'desk'` twice, the server also updates the new row, and reports 5. The proxy still finds one changed row
+/// and one new row, so one write is `unexplained`. The second `'desk'` can account for it, but so could a write to a row that the
+/// proxy has not seen. The capture then stands only if the statement has used exactly the evaluated values, and no unwatched
+/// committed row has one of them. With a count of 7, no repeated value could account for the rest, and the capture would fail.
+async fn verify_upsert(
+    link: &mut Link,
+    branch: &Branch,
+    job: Job<'_>,
+    probes: &Probes<'_>,
+    ran: &Ran,
+    found: UpsertRows<'_>,
+) -> Result<(), WriteError> {
+    let UpsertRows { tally, own, watched_keys } = found;
+    let write = &job.plan.write;
+    let ok = &ran.ok;
+    let name = &job.plan.entry.name;
+    let not_found = || unverified(name, HINT);
 
     // An INSERT … SELECT must have got as many rows from its query as were evaluated. The first number of the reply's info is
     // that number, if there are several rows.
@@ -283,12 +344,15 @@ async fn compare_inserted(
     // the rows that differ. For example, a statement that updates one row twice has one such write. `found_rows` says that the
     // client has set CLIENT_FOUND_ROWS. `None` means that neither repeated nor unchanged rows can account for the count.
     let found_rows = link.server.counts_matched();
+    // With RETURNING, the reply has no such count.
+    let affected = ran.returned.is_none().then_some(ok.affected);
     let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).ok_or_else(not_found)?;
 
     // `count_proves_capture` means that the count alone proves the capture complete. With CLIENT_FOUND_ROWS or REPLACE, an
     // unchanged row counts too. The count then cannot tell a row that was written unchanged from one that was written elsewhere,
     // so each of the statement's rows must show as a difference.
     let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
+    let differing = (own.new.len() + own.changed.len()) as u64;
     let count_proves_capture = unexplained == 0 && (differing == tally.rows || !counts_unchanged);
 
     // Without that proof, the statement must have used exactly the evaluated values, so that the lookups have found all its rows.
@@ -318,10 +382,7 @@ async fn compare_inserted(
             return Err(not_found());
         }
     }
-    if must_reinsert {
-        differences[0].split_changed(replacements);
-    }
-    record_differences(&link.resource, branch, differences, KeptRows::ReliedOn)
+    Ok(())
 }
 
 /// Whether the server may have warned that it has stored another value in a key column than it was given.

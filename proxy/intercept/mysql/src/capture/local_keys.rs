@@ -31,18 +31,24 @@ pub(crate) async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedO
     // After a packet that is too large, the server closes the connection.
     let behind = trailing_results(&mut link.server, after.filter(|_| code != Some(TOO_LARGE))).await?;
 
-    // Find the write's own result. `split` leaves those of the leading queries in `results`, where an autocommit write has that
-    // of its BEGIN first. A failed BEGIN takes the place of the write's result, and so does a lock error that the write would
-    // have met too. After any other error of a leading query, the write has not run, and its keys are unreadable.
+    // Find the write's own result, which is missing if a leading query has failed. `split` leaves the results of those in
+    // `results`.
     let mut own = batch.split(link, &mut results).pop();
     if job.autocommit {
+        // The first is that of BEGIN. If that has failed, the client gets its error.
         match results.remove(0) {
             QueryResult::Ok(ok, _) => link.state.server_replied(ok.status),
             failed => own = Some(failed),
         }
     }
-    match own.or_else(|| results.pop_if(|_| code.is_some_and(|code| LOCKED.contains(&code)))) {
+
+    // The client also gets a leading query's lock error, because the write would have met it too.
+    if own.is_none() && code.is_some_and(|code| LOCKED.contains(&code)) {
+        own = results.pop();
+    }
+    match own {
         Some(own) => KeyedOutcome::of(job.plan, results, own, behind),
+        // A leading query has failed in another way, so the write has not run.
         None => Ok(KeyedOutcome::Unreadable),
     }
 }

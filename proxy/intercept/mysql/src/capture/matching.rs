@@ -98,6 +98,8 @@ async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Res
         Some([save_variables, restore_variables]) => vec![save_variables, image_query, restore_variables],
         None => vec![image_query],
     };
+
+    // Only the image query returns rows. The SETs around it return OK.
     let mut found = Vec::new();
     for result in first_queries_with_image(link, &entries, job, queries).await? {
         if !matches!(result, QueryResult::Ok(..)) {
@@ -167,7 +169,6 @@ async fn compare_matching(
     matched: Matched,
     ok: &OkPacket,
 ) -> Result<(), WriteError> {
-    let write = &job.plan.write;
     let not_found = || unverified(&job.plan.entry.name, HINT);
 
     // Find the rows after the statement: at their old keys, at the new keys that an UPDATE has assigned, and at the keys to which
@@ -184,39 +185,7 @@ async fn compare_matching(
         watch.tables.into_iter().map(|table| table.difference(inserts)).collect();
     let differences = differences.ok_or_else(not_found)?;
 
-    // Count the matched rows that differ, which is what the server should have counted. `own` has their tables and keys. The
-    // server's count leaves out the rows that only a cascade has changed. For a DELETE, that is every row which is changed but
-    // not gone.
-    let mut own = HashSet::new();
-    for (target, rows) in targets.iter().zip(&matched.rows) {
-        own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
-    }
-    let count = |found: &Difference| {
-        let written = found.gone.iter().chain(found.changed.iter().filter(|_| write.verb == Verb::Update));
-        written.filter(|row| own.contains(&(&found.entry.name, &row.key.bytes))).count() as u64
-    };
-    let differing: u64 = differences.iter().map(count).sum();
-    let complete = match write.verb {
-        // The server does not count a row that a cascade has deleted first.
-        Verb::Delete => ok.affected == differing || (matched.restricted && ok.affected < differing),
-        Verb::Update | Verb::Insert => {
-            // The server's info has the number of matched rows, and then that of `changed` rows. The latter may exceed
-            // `differing`, because rows may have taken each other's values. For example, `SET id = id + 1 ORDER BY id DESC` on
-            // the ids 1 and 2 changes two rows, but the key 2 may have an equal row before and after.
-            //
-            // That is accepted only if no other row can have been matched. The statement must have matched as many rows as were
-            // captured. It must also be restricted to them, or be sure to find them again: it is `stable`, the rows are locked,
-            // and the server cannot have converted its values (`has_proven_values`).
-            let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
-            let is_same_query =
-                write.stable && job.plan.prediction == Prediction::Locked && job.plan.has_proven_values;
-            let all_matched = (is_same_query || matched.restricted)
-                && rows_matched(&link.server, write.verb, ok) == captured as u64;
-            let changed = ok.info_number(1).unwrap_or(ok.affected);
-            changed == differing || (changed > differing && all_matched)
-        }
-    };
-    if !complete {
+    if !explains_count(&link.server, job, targets, &matched, &differences, ok) {
         // The cause may be a value that the server has converted. No retry would cure that, so it gets an error of its own.
         if !job.plan.has_proven_values {
             let has_missed_captured_row = false;
@@ -226,6 +195,50 @@ async fn compare_matching(
     }
 
     record_differences(&link.resource, branch, differences, KeptRows::Irrelevant)
+}
+
+/// Whether the matched rows that differ account for all rows that the server has counted in `ok`.
+fn explains_count(
+    server: &ServerConnection,
+    job: Job<'_>,
+    targets: &[Target],
+    matched: &Matched,
+    differences: &[Difference],
+    ok: &OkPacket,
+) -> bool {
+    let write = &job.plan.write;
+
+    // Count the matched rows that differ. The server does not count the rows that only a cascade has changed. For a DELETE, that
+    // is every row which is changed but not gone.
+    let mut matched_keys = HashSet::new();
+    for (target, rows) in targets.iter().zip(&matched.rows) {
+        matched_keys.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
+    }
+    let count = |found: &Difference| {
+        let written = found.gone.iter().chain(found.changed.iter().filter(|_| write.verb == Verb::Update));
+        written.filter(|row| matched_keys.contains(&(&found.entry.name, &row.key.bytes))).count() as u64
+    };
+    let differing: u64 = differences.iter().map(count).sum();
+
+    // The server does not count a matched row that a cascade has deleted first. A lower count could hide a further deleted row,
+    // so it is accepted only from a statement that was restricted to the matched ones.
+    if write.verb == Verb::Delete {
+        return ok.affected == differing || (matched.restricted && ok.affected < differing);
+    }
+
+    // An UPDATE's info is `Rows matched: 3  Changed: 2  Warnings: 0`.
+    let changed = ok.info_number(1).unwrap_or(ok.affected);
+    if changed <= differing {
+        return changed == differing;
+    }
+
+    // The server has changed more rows than differ. They may have taken each other's values: `SET id = id + 1 ORDER BY id DESC`
+    // on the ids 1 and 2 changes two rows, but the key 2 may have an equal row before and after. That is accepted only if the
+    // UPDATE has matched exactly the captured rows.
+    let finds_same_rows =
+        write.stable && job.plan.prediction == Prediction::Locked && job.plan.has_proven_values;
+    let captured = if write.join.is_some() { matched_keys.len() } else { matched.rows[0].len() };
+    (finds_same_rows || matched.restricted) && rows_matched(server, write.verb, ok) == captured as u64
 }
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others. `None` if it runs

@@ -11,13 +11,14 @@
 use super::{
     batch::{KeyedOutcome, leading_queries},
     job::Job,
-    trailing::{keys_after, trailing_queries, trailing_results},
+    trailing::{Trailing, keys_after, trailing_queries, trailing_results},
 };
 use crate::{
     error::{INTERRUPTED, STOPPED, TOO_LARGE},
     link::{End, Link, QueryResult, log_unchecked_commit, raise_again, settings_query, store_settings},
     statement::Statement,
 };
+use atone_proxy_branch::ServerError;
 use atone_proxy_io::wire::mysql::capability::IN_TRANS;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -96,11 +97,39 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
         link.server.ping().await?;
     }
 
+    let replies =
+        Replies { leading: results, leading_error, latches: latch_results, interrupted, write: write_result };
+    outcome_of(link, job, replies, behind).await
+}
+
+/// The server's replies, up to that of the write.
+struct Replies {
+    /// The results of the leading queries, without those that have read the settings and FOUND_ROWS().
+    leading: Vec<QueryResult>,
+    /// The error among those that counts.
+    leading_error: Option<ServerError>,
+    latches: Vec<QueryResult>,
+    /// The proxy may have interrupted the write.
+    interrupted: bool,
+    write: QueryResult,
+}
+
+/// Works out from the replies whether the write has run, and whether it has run in a transaction. `behind` has the results of the
+/// trailing queries.
+async fn outcome_of(
+    link: &mut Link,
+    job: Job<'_>,
+    replies: Replies,
+    behind: Option<Trailing>,
+) -> Result<KeyedOutcome, End> {
+    let Job { plan, autocommit, .. } = job;
+    let Replies { mut leading, leading_error, latches, interrupted, write } = replies;
+
     // A latch that has succeeded shows that no transaction was open, and has barred the write.
-    let barred = latch_results.iter().any(|result| matches!(result, QueryResult::Ok(..)));
-    match (write_result, leading_error) {
+    let barred = latches.iter().any(|result| matches!(result, QueryResult::Ok(..)));
+    match (write, leading_error) {
         // No transaction is open after the write, so it has committed: the latches were killed too.
-        (QueryResult::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
+        (QueryResult::Ok(ok, payload), _) if !latches.is_empty() && ok.status & IN_TRANS == 0 => {
             log_unchecked_commit(&link.resource);
             link.state.server_replied(ok.status);
             Ok(KeyedOutcome::Committed(payload))
@@ -108,7 +137,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
         // The usual case. The first result is that of BEGIN, if one was sent.
         (QueryResult::Ok(ok, payload), _) => {
             link.state.server_replied(ok.status);
-            let queries = results.split_off(usize::from(autocommit));
+            let queries = leading.split_off(usize::from(autocommit));
             KeyedOutcome::of(plan, queries, QueryResult::Ok(ok, payload), behind)
         }
         // The write is barred although no leading query has failed, so the transaction had already ended before them.
@@ -131,7 +160,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             Ok(KeyedOutcome::Failed(first, None))
         }
         // The write has failed with an error of its own, or has returned rows.
-        (write_result, _) => KeyedOutcome::of(plan, Vec::new(), write_result, behind),
+        (write, _) => KeyedOutcome::of(plan, Vec::new(), write, behind),
     }
 }
 

@@ -33,17 +33,16 @@ pub(crate) async fn run_returning(
     generated: bool,
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
-    // Send the command between at most two queries: one for `auto_increment_increment`, and one for the first generated key. The
-    // result of the former, `step`, is the distance between generated keys. The `false` leaves out the query for the session's
-    // settings.
-    let before = &[STEP_QUERY][..usize::from(job.plan.needs_step())];
-    let behind = &[LAST_ID][..usize::from(generated && link.mysql.is_mariadb())];
-    let step =
-        send_between(link, before, false, command, behind).await?.pop().and_then(|result| result.number());
+    // Send the command between at most two queries: one for the `step` between generated keys, and one for the first such key.
+    let before: &[&str] = if job.plan.needs_step() { &[STEP_QUERY] } else { &[] };
+    let behind: &[&str] = if generated && link.mysql.is_mariadb() { &[LAST_ID] } else { &[] };
+    let reads_settings = false;
+    let mut results_before = send_between(link, before, reads_settings, command, behind).await?;
+    let step = results_before.pop().and_then(|result| result.number());
 
     // Buffer the rows, and keep the last packet back. Until `release_whole`, whatever is written to the client goes into that
     // buffer. With `job.autocommit`, the open transaction is the proxy's, which the status flags must hide.
-    link.client.hold_up_to(BUFFER_LIMIT);
+    link.client.buffer_up_to(BUFFER_LIMIT);
     let relayed = reply_but_end(&mut link.client, &mut link.server, Expect::Results, job.autocommit).await;
     let frames = link.client.release_whole();
     let (relayed, end) = relayed?;

@@ -164,7 +164,7 @@ impl Watched {
         };
         let mut scope = Scope::around(table, self.before.iter().map(|row| &row.row), may_get_any_value)?;
 
-        // A changing column that is not open keeps its value or becomes NULL.
+        // A changing column that cannot get any value keeps its old one, or becomes NULL by a cascade.
         (0..table.columns.len())
             .filter(|at| self.effect.changes(table, *at))
             .for_each(|at| scope.allow_null(at));
@@ -236,12 +236,16 @@ impl Difference {
         let Self { entry, mut gone, changed, kept, new } = self;
         let table = branch.table(&entry);
         branch.may_change_references |= !changed.is_empty();
-        // Within one table too, children are found after their parents and must be restored after them. The last argument of
-        // `captured` says that the rows were deleted, and `Resolved` holds inserted rows.
+
+        // In a table that references itself, children were found after their parents, and must be inserted again after them. The
+        // undo takes the changes from last to first, so the deleted rows are added in reverse.
         gone.reverse();
+
+        // The last argument says whether the rows were deleted.
         branch.captured(table, changed, false);
         branch.captured(table, gone, true);
         if !new.is_empty() {
+            // `Resolved` holds inserted rows with their images.
             branch.bytes += new.iter().map(|row| row.row.size()).sum::<usize>();
             branch.changes.push(Change::Resolved(table, new));
         }

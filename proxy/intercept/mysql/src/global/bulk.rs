@@ -54,10 +54,11 @@ pub(crate) async fn run_bulk(
     let settings = link.settings().await?;
 
     // The text must still mean what it did when it was prepared, which a change of the schema or of `sql_mode` may have altered.
-    // It must also be a write, which `show_statement` lists for operators among the branch's statements.
     if !link.reads_as(command, &settings) {
         return link.unsupported(PREPARED_BEFORE).await;
     }
+
+    // It must be a write. That is listed for operators among the branch's statements.
     let sql = link.sql_under(&statement.sql, &settings);
     match &sql.plan.facts().class {
         Class::Write => tx.show_statement(&sql.plan),
@@ -112,7 +113,7 @@ async fn run_atomically(
     if let QueryResult::Error(error) = link.server.query_one(&begin).await? {
         return Err(WriteError::Server(error));
     }
-    let changes = branch.changes.len();
+    let changes_before = branch.changes.len();
     let mut replies = Vec::with_capacity(rows.len());
     let mut last = None;
     for job in rows {
@@ -121,19 +122,9 @@ async fn run_atomically(
                 replies.push(ran.ok.clone());
                 last = Some((ran, &job.plan.write));
             }
-            // Earlier rows have run in the client's transaction, and are taken back. If that fails, `aborted` has the whole local
-            // transaction rolled back. In autocommit the caller rolls everything back.
+            // Earlier rows have run in the client's transaction, and are taken back. In autocommit the caller rolls everything back.
             Err(error) if !matches!(error, WriteError::End(_)) && !autocommit && last.is_some() => {
-                // After a deadlock the savepoint is gone, with the whole transaction.
-                let undone = link.server.query_one(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}")).await?;
-                return Err(match (undone, error) {
-                    (QueryResult::Ok(..), error) => {
-                        branch.truncate(changes);
-                        error
-                    }
-                    (_, WriteError::Server(error) | WriteError::Failed(error)) => aborted(&error.message()),
-                    _ => aborted("a part of the bulk execution could not be undone"),
-                });
+                return Err(take_back_rows(link, branch, changes_before, error).await?);
             }
             Err(error) => return Err(error),
         }
@@ -162,6 +153,26 @@ async fn run_atomically(
     Ok(ran)
 }
 
+/// Takes back the rows that have run before one has failed with `error`, and returns the error to report. The branch had
+/// `changes_before` changes at the savepoint.
+async fn take_back_rows(
+    link: &mut Link,
+    branch: &mut Branch,
+    changes_before: usize,
+    error: WriteError,
+) -> std::io::Result<WriteError> {
+    let undone = link.server.query_one(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}")).await?;
+    Ok(match (undone, error) {
+        (QueryResult::Ok(..), error) => {
+            branch.truncate(changes_before);
+            error
+        }
+        // The savepoint is gone, as after a deadlock. `aborted` has the whole local transaction rolled back.
+        (_, WriteError::Server(error) | WriteError::Failed(error)) => aborted(&error.message()),
+        _ => aborted("a part of the bulk execution could not be undone"),
+    })
+}
+
 /// The OK payload for all rows together.
 fn summed(write: &Write, replies: &[OkPacket], insert_id: u64) -> Vec<u8> {
     // Session state changes are not passed on.
@@ -169,10 +180,12 @@ fn summed(write: &Write, replies: &[OkPacket], insert_id: u64) -> Vec<u8> {
     let status = replies.last().map_or(0, |ok| ok.status) & !STATE_CHANGED;
     let warnings = replies.iter().fold(0, |sum: u16, ok| sum.saturating_add(ok.warnings));
 
-    // The last two bytes of this packet are its number of warnings. An INSERT of several rows also gets the server's usual info
-    // text. `write.rows.count` is the number of rows after VALUES in the statement's text.
+    // The last two bytes of this packet are its number of warnings.
     let mut payload = packet::ok(affected, insert_id, status);
     payload.splice(payload.len() - 2.., warnings.to_le_bytes());
+
+    // An INSERT of several rows also gets the server's usual info text. `write.rows.count` is the number of rows after VALUES in
+    // the statement's text. If that is one, each execution that has not affected exactly one row has met a duplicate.
     if write.verb == Verb::Insert && replies.len() * write.rows.count > 1 {
         let duplicates = replies.iter().filter(|ok| write.rows.count == 1 && ok.affected != 1).count();
         let records = replies.len() * write.rows.count;

@@ -61,12 +61,14 @@ pub(crate) async fn relay_call(
     statement: &Statement,
 ) -> Result<(), End> {
     // A later write may need an XA transaction. The proxy would begin that with a rollback, which would lose the writes to the
-    // excluded tables. So the transaction becomes an XA transaction now. `false` says that it has not written outside the global
-    // transaction. `pinned` records that it has written, and so must not be begun again.
+    // excluded tables. So the transaction becomes an XA transaction now.
     if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
-        if let Err(stop) = start_xa(link, tx, false).await {
+        let has_local_writes = false;
+        if let Err(stop) = start_xa(link, tx, has_local_writes).await {
             return link.stop(stop).await;
         }
+
+        // The transaction is about to write, and so must not be begun again.
         tx.beginning.pinned = true;
     }
     tx.relay(link, &statement.command).await.map(drop)

@@ -26,11 +26,16 @@ use atone_proxy_isolation::lock_check::LockRequest;
 use atone_sql::mysql::analyze::Verb;
 use std::collections::BTreeSet;
 
-/// Whether a write's rows are checked for global locks before its reply, and not only in phase one. That holds for a claim, and
-/// for any other write that can run again. An autocommit claim without SKIP LOCKED gets no special treatment, because the
-/// registration of its branch precedes its reply.
+/// Whether a write's rows are checked for global locks before its reply, and not only in phase one.
 ///
-/// For a claim, this also sets up `rerun`. `has_written` says that the local transaction has written before.
+/// | Write | Checked at once |
+/// |---|---|
+/// | UPDATE or DELETE with SKIP LOCKED | always |
+/// | UPDATE or DELETE with LIMIT, in an open transaction | always |
+/// | any other | only if it can run again, so that the check can still cure a conflict |
+///
+/// In autocommit a LIMIT needs no early check, because phase one precedes the reply. For the first two rows, this also sets up
+/// `rerun`. `has_written` says that the local transaction has written before.
 pub(crate) async fn is_checked_at_once(
     link: &mut Link,
     job: Job<'_>,
@@ -42,7 +47,7 @@ pub(crate) async fn is_checked_at_once(
     if job.plan.write.verb != Verb::Insert
         && job.shared.may_claim()
         && let Some(behavior) = Behavior::of_plan(job.shared, &BTreeSet::new())
-        && (behavior.skips.is_some() || behavior.is_claim && !job.autocommit)
+        && (behavior.skips.is_some() || (behavior.is_claim && !job.autocommit))
     {
         Box::pin(behavior.set_up(rerun, link, &job.statement.command, has_written)).await?;
         return Ok(true);
@@ -83,15 +88,16 @@ pub(crate) async fn run_and_check(
     };
 
     // Run it while the service account holds those rows. An autocommit write whose text excludes them needs no hold.
-    let hold = if planned.is_some() && job.autocommit { None } else { skipped.hold(link).await };
+    let text_excludes_rows = planned.is_some();
+    let hold = if text_excludes_rows && job.autocommit { None } else { skipped.hold(link).await };
     let (ran, was_held) = Hold::run_while_held(hold, capture_and_run(link, branch, job)).await;
 
     // A run has *missed* if it has got no rows through no fault of its own. It then runs again.
     let has_missed = match &ran {
         // The write has changed nothing, and the hold has ended early. The write may then have selected other rows than the query
-        // for its before images did, and the capture keeps it from changing those. A text that excludes the undecided rows
-        // (`planned`) does not depend on the hold.
-        Ok(_) => !was_held && planned.is_none() && branch.changes.len() == first,
+        // for its before images did, and the capture keeps it from changing those. A text that excludes the undecided rows does
+        // not depend on the hold.
+        Ok(_) => !was_held && !text_excludes_rows && branch.changes.len() == first,
         // The server has chosen the write as the victim of a deadlock, perhaps one with an undo. It does not count if the proxy
         // has interrupted the statement to end a deadlock (`is_victim`).
         Err(WriteError::Server(error) | WriteError::Failed(error)) => {

@@ -75,7 +75,9 @@ pub(crate) async fn run_commit(
     let committed = commit_branch(link, &mut tx.binding, branch, commit).await?;
     match &committed.reply {
         Ok(Some(payload)) => {
-            OkPacket::read(payload).into_iter().for_each(|ok| link.state.server_replied(ok.status));
+            if let Some(ok) = OkPacket::read(payload) {
+                link.state.server_replied(ok.status);
+            }
             link.send_reply(payload).await?;
         }
         // The branch has committed, but the server's reply was lost. The proxy makes one up.
@@ -170,11 +172,15 @@ pub(crate) async fn commit_branch(
     binding.set_paused(true);
     link.server.close_gate().await?;
 
-    // Gather what phase one needs from the session. `only_commits` is false if the statement may do more than commit, as with AND
-    // CHAIN or a `completion_type`. `inherited` says that the xid came only with a trace context, and not with a tag of its own.
-    // `primary` is a text that names the server and its current run, and so changes with a restart or failover.
+    // Gather what phase one needs from the session.
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
+
+    // The client's statement may do more than commit: by AND CHAIN, or under the session's `completion_type`.
+    let only_commits =
+        commit == COMMIT || (settings.commits_plainly && commit.eq_ignore_ascii_case("COMMIT"));
+
+    // `primary` is a text that names the server and its current run, and so changes with a restart or failover.
     let primary = link.server.identity().cloned().unwrap_or_default();
     let resource = link.resource.clone();
     let lock_wait = link.lock_wait();
@@ -185,13 +191,14 @@ pub(crate) async fn commit_branch(
         mysql: &link.mysql,
         client: &mut link.client,
         commit,
-        only_commits: commit == COMMIT || settings.commits_plainly && commit.eq_ignore_ascii_case("COMMIT"),
+        only_commits,
         max_allowed_packet,
         skipped_foreign_keys: link.settings.skipped_foreign_keys(),
     };
     let mut phase_one = PhaseOne {
         activity: binding.activity(),
         write_log: &binding.write_log,
+        // Whether the xid came only with a trace context, and not with a tag of its own.
         inherited: binding.inherited,
         local: &mut local,
         backend: &resource.backend,

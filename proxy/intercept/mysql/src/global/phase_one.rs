@@ -59,11 +59,11 @@ impl Local for LocalTransaction<'_> {
 
     /// Reads the missing images and checks that an undo can restore the rows. Returns the after images.
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        // `true` also reads the server's count of opened tables. An unchanged count proves to `changed_table` that no DDL has
-        // run.
+        // An unchanged count of opened tables proves to `changed_table` that no DDL has run.
+        let counts_opened_tables = true;
         let after = match branch.specific.last_statement.after.take() {
             Some(after) => after,
-            None => read_after_images(self.server, branch, true).await?,
+            None => read_after_images(self.server, branch, counts_opened_tables).await?,
         };
 
         // The keys by which the inserted rows were read may have found other rows, for example if the server has converted a
@@ -73,22 +73,7 @@ impl Local for LocalTransaction<'_> {
         }
         check_restorable(self.server, self.mysql, branch, &after).await?;
 
-        // Note the rows that are orphans or adopters, so that the undo does not take their missing parents for a conflict. An
-        // orphan refers to a parent that is missing. An adopter is a new parent whose children existed before it. Both can arise
-        // while foreign key checks are off. `relinked` has the before images whose foreign keys the undo will write.
-        let relinked = branch.relinked_rows(&after);
-        let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
-        let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
-        branch.orphans =
-            orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
-
-        // Adopters are looked for only in the tables that any session has written with the checks off, and in their parents.
-        // `note_unchecked_write` adds this branch's tables to those.
-        if self.skipped_foreign_keys {
-            branch.tables.iter().for_each(|entry| self.mysql.note_unchecked_write(entry));
-        }
-        let adopters = adopters(self.mysql, branch, &after).await?;
-        branch.orphans.extend(adopters);
+        note_orphans(self.mysql, branch, &after, self.skipped_foreign_keys).await?;
         Ok(after)
     }
 
@@ -193,6 +178,32 @@ impl Local for LocalTransaction<'_> {
         // If the connection is lost, the server rolls back by itself.
         let _ = self.server.roll_back().await;
     }
+}
+
+/// Notes the rows that are orphans or adopters in `branch.orphans`, so that the undo does not take their missing parents for a
+/// conflict. An *orphan* refers to a parent that is missing. An *adopter* is a new parent whose children existed before it. Both
+/// can arise while foreign key checks are off, and `skipped_foreign_keys` says that this session has had them off.
+async fn note_orphans(
+    mysql: &MySql,
+    branch: &mut Branch,
+    after: &AfterImages,
+    skipped_foreign_keys: bool,
+) -> Result<(), CommitError> {
+    // `relinked` has the before images whose foreign keys the undo will write.
+    let relinked = branch.relinked_rows(after);
+    let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
+    let orphans = mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
+    branch.orphans =
+        orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
+
+    // Adopters are looked for only in the tables that any session has written with the checks off, and in their parents.
+    // `note_unchecked_write` adds this branch's tables to those.
+    if skipped_foreign_keys {
+        branch.tables.iter().for_each(|entry| mysql.note_unchecked_write(entry));
+    }
+    let adopters = adopters(mysql, branch, after).await?;
+    branch.orphans.extend(adopters);
+    Ok(())
 }
 
 /// The branch's new rows whose children existed before them, by table index and canonical key.

@@ -59,7 +59,8 @@ pub(crate) async fn lock_ahead(
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
     let plan = statement.plan();
-    if plan.is_read() && plan.calls_only_built_ins() || !has_prepared_writes(tx).await? {
+    let only_reads = plan.is_read() && plan.calls_only_built_ins();
+    if only_reads || !has_prepared_writes(tx).await? {
         return Ok(());
     }
     let input = WriteInput::new(link, statement, settings.clone());
@@ -75,6 +76,7 @@ pub(crate) async fn lock_ahead(
     if !needed.map_err(|error| WriteError::Refused(ClientError::backend(&error)))? {
         return Ok(());
     }
+
     // The locking read evaluates the write's condition (`tail`) a further time. That is not allowed if the write assigns a
     // variable, or calls a function that cannot be repeated or may write. `literals` is then `None`, so the condition is left
     // out, and all rows of the table are locked.

@@ -166,22 +166,24 @@ async fn return_rows(
 ) -> Result<(), End> {
     // A read-only transaction cannot insert an undo record, so it has no branch.
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
-
-    // If the read has taken its row's whole image, the branch keeps that. A later write of the row then needs no image query.
     for (entry, row) in kept {
         let branch = tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));
         let table = branch.table(entry);
         let key = row.key.clone();
         let shared = !read.plan.locking.exclusive;
         branch.changes.push(Change::Locked { table, key, shared });
-        taken.image.take().into_iter().for_each(|image| keep_image(branch, table, image));
+
+        // If the read has taken its row's whole image, a later write of the row needs no image query.
+        if let Some(image) = taken.image.take() {
+            keep_image(branch, table, image);
+        }
     }
 
     // Run the read, unless it has locked the rows itself and `taken` has its reply. All of the reply is sent but `end`, its last
     // packet. In autocommit the rows are buffered in `held` instead, because phase one may still fail. Only the memory budget
     // limits that buffer.
     if autocommit {
-        link.client.hold_up_to(usize::MAX);
+        link.client.buffer_up_to(usize::MAX);
     }
     let given = send_locked_rows(link, read, &mut taken, autocommit).await;
     let held = if autocommit { link.client.release_whole() } else { Ok(Vec::new()) };
@@ -192,19 +194,7 @@ async fn return_rows(
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
-        // Choose the error, which names one of the read's tables (`first`). The key query has literals where the client's read
-        // has parameters, and the server may convert the two differently. That must be the cause if the read misses rows, since
-        // no other session can have changed the locked ones. The exception is a read whose rows may change by themselves: with
-        // the time or a subquery (`drifts`), with SKIP LOCKED, or with LIMIT.
-        let parameters = link.params_of(&read.statement.command).unwrap_or_default();
-        let locking = &read.plan.locking;
-        let is_converted = !(locking.drifts || locking.skips || locking.limit.is_some())
-            && relayed.rows < taken.count
-            && !parameters.iter().all(|parameter| parameter.compares_as_its_literal());
-        let failure = match is_converted {
-            true => error::converted_value(&read.first()),
-            false => error::rows_changed(&read.first(), taken.count, relayed.rows),
-        };
+        let failure = other_rows_error(link, read, taken.count, relayed.rows);
         if !autocommit {
             // The rows were already sent, so the error ends the result set.
             tx.roll_back(link).await?;
@@ -218,7 +208,9 @@ async fn return_rows(
     // In an explicit transaction, the last packet completes the reply. `tracked` is the transaction state that a client with
     // `session_track_transaction_info` sees, and it learns here that the client has read a result set.
     if !autocommit {
-        relayed.outcome.status.into_iter().for_each(|status| link.state.server_replied(status));
+        if let Some(status) = relayed.outcome.status {
+            link.state.server_replied(status);
+        }
         link.server.tracked.read();
         link.send_last_packet(&end.payload, end.sequence).await?;
         return match relayed.outcome.error {
@@ -233,4 +225,24 @@ async fn return_rows(
     let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, warned).await?;
     let branch = tx.branch.take().filter(|branch| !branch.changes.is_empty());
     commit_relayed(link, tx, branch, diagnostics, &relayed, Some(held), end).await
+}
+
+/// The error for a read that may have returned other rows than the key query has locked.
+///
+/// The key query has literals where the client's read has parameters, and the server may convert the two differently. That must
+/// be the cause if the read misses rows, since no other session can have changed the locked ones. No retry helps then, so it gets
+/// an error of its own.
+fn other_rows_error(link: &mut Link, read: &Read<'_>, locked_rows: u64, returned_rows: u64) -> ClientError {
+    let parameters = link.params_of(&read.statement.command).unwrap_or_default();
+    let may_be_converted = !parameters.iter().all(|parameter| parameter.compares_as_its_literal());
+
+    // A read may also choose other rows by itself: with the time or a subquery (`drifts`), with SKIP LOCKED, or with LIMIT.
+    let locking = &read.plan.locking;
+    let may_choose_other_rows = locking.drifts || locking.skips || locking.limit.is_some();
+    let table = read.first();
+    if returned_rows < locked_rows && may_be_converted && !may_choose_other_rows {
+        error::converted_value(&table)
+    } else {
+        error::rows_changed(&table, locked_rows, returned_rows)
+    }
 }

@@ -11,12 +11,13 @@ use super::own_writes::describe_write;
 use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahead, xa::start_xa};
 use crate::{
     capture::read_inserts,
-    link::{Diagnostics, End, Link, NO_ROWS},
+    link::{Command, Diagnostics, End, Link, NO_ROWS},
     plan::{Plan, no_plan_error},
     reach::reach_by,
+    settings::Settings,
     sql_prepare::stays_within,
     statement::Statement,
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_branch::{ClientError, CommitError, ErrorKind, resource::Resource};
 use atone_proxy_io::wire::mysql::reply::OkPacket;
@@ -58,18 +59,8 @@ pub(crate) async fn run_uncaptured(
     let sql = link.sql_under(&statement.sql, &settings);
     let plan = &*sql.plan;
 
-    // XA cannot roll back a write to a non-transactional table.
-    if let Some(TableName { schema, name }) = target(plan)
-        && let Some(schema) = schema.as_ref().or(settings.schema.as_ref())
-    {
-        match link.mysql.table(schema, &name).await {
-            Ok(Some(entry)) if entry.non_transactional => {
-                let why = entry.protectable().err().unwrap_or_default();
-                return link.fail(&ClientError::table(&entry.name, &why)).await;
-            }
-            Ok(_) => {}
-            Err(error) => return link.fail(&no_plan_error(error.into())).await,
-        }
+    if let Err(failure) = refuse_non_transactional(link, plan, &settings).await {
+        return link.fail(&failure).await;
     }
 
     // Make the local transaction an XA transaction.
@@ -92,11 +83,12 @@ pub(crate) async fn run_uncaptured(
     // Find the tables that the statement may write, through its triggers and routines too.
     let reach = reach_by(link, &settings, statement).await;
 
-    // A statement other than a single read or write (`stays_within`), such as CALL, may also change the session's settings.
-    // Stored code may create a temporary table, so `note_unchecked` forgets which table names are known to mean real tables.
+    // A statement other than a single read or write, such as CALL, may also change the session's settings.
     if !stays_within(link, plan) {
         link.settings.note_effect(plan.effect(), Some(sql.text()));
     }
+
+    // Stored code may create a temporary table, so forget which table names are known to mean real tables.
     link.settings.note_unchecked(Some(plan), || link.mysql.catalog.had_writing_views());
     let mut branch = tx.take_branch();
 
@@ -118,6 +110,30 @@ pub(crate) async fn run_uncaptured(
         tx.branch = Some(branch);
         return tx.relay(link, command).await.map(drop);
     }
+    relay_and_prepare(link, tx, command, branch).await
+}
+
+/// Fails if the statement's target table has no transactions. XA could not roll back a write to it.
+async fn refuse_non_transactional(link: &Link, plan: &Plan, settings: &Settings) -> Result<(), ClientError> {
+    let Some(TableName { schema, name }) = target(plan) else { return Ok(()) };
+    let Some(schema) = schema.as_ref().or(settings.schema.as_ref()) else { return Ok(()) };
+    match link.mysql.table(schema, &name).await {
+        Ok(Some(entry)) if entry.non_transactional => {
+            let why = entry.protectable().err().unwrap_or_default();
+            Err(ClientError::table(&entry.name, &why))
+        }
+        Ok(_) => Ok(()),
+        Err(error) => Err(no_plan_error(error.into())),
+    }
+}
+
+/// Runs an autocommit statement in the XA transaction that the proxy has begun for it, and then phase one.
+async fn relay_and_prepare(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+    branch: Branch,
+) -> Result<(), End> {
     // The proxy has begun the transaction, so the client's status flags must not show it.
     let hides_transaction = true;
     let (relayed, end) = link.relay_but_end(command, hides_transaction).await?;

@@ -60,17 +60,18 @@ pub(crate) async fn write_in_global(
         return Box::pin(stop_write(link, tx, stopped, autocommit)).await;
     }
 
-    // Run it. Most writes are checked for global locks only by phase one. Some are checked at once, such as a write with SKIP
-    // LOCKED by which a worker takes jobs (`super::claim`). `run_and_check` returns `None` if the write must run again.
+    // Most writes are checked for global locks only by phase one. Some are checked at once, such as a write with SKIP LOCKED by
+    // which a worker takes jobs (`super::claim`).
     let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
 
-    // `place` says whether the write autocommits, opens the transaction's branch or extends it. The branch is taken out of `tx`
+    // Run it. `place` says whether the write autocommits, opens the transaction's branch or extends it. The branch is taken out of `tx`
     // for the run, or newly made.
     let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
     let ran = if is_checked_at_once {
         match boxed(|| run_and_check(link, tx, &mut branch, job, input, rerun)).await {
             Ok(Some(ran)) => Ok(ran),
+            // The check has taken the run back.
             Ok(None) => return Ok(Attempt::Repeat),
             Err(error) => Err(error),
         }
@@ -119,7 +120,7 @@ pub(crate) async fn write_in_global(
         checked => checked,
     };
 
-    // Reply, or run it in an XA branch, without capture, if it has turned out too large or otherwise unsuitable for that.
+    // A write that has turned out too large or otherwise unsuitable for capture runs again, in an XA branch.
     if matches!(&result, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
         tx.branch = (!autocommit).then_some(branch);
         if autocommit {
@@ -133,6 +134,8 @@ pub(crate) async fn write_in_global(
     if let Err(stopped) = &mut result {
         Box::pin(restate_syntax_error(link, statement, stopped)).await?;
     }
+
+    // Reply. An autocommit write commits first.
     let finished = FinishedWrite { branch, result, place };
     finished.reply(link, tx, may_repeat.then_some(rerun)).await
 }

@@ -143,14 +143,17 @@ impl Behavior {
         let skips =
             has_skip_locked.then_some(if has_shared_locks { Skips::Sharing } else { Skips::Exclusively });
         let is_write_with_limit = has(&["limit"]) && has(&["update", "delete"]);
+
+        // Find out what its reply will show. `Rows matched: 2  Changed: 1` covers only the UPDATE's own rows. Likewise, only the
+        // statement's own IGNORE is sure to leave a warning for each duplicate, and with RETURNING the reply is no OK packet.
+        let counts_changes = is("UPDATE") && trace == Trace::ExclusiveLocks && !may_leave_rows_unseen;
+        let replies_with_ok = (is("INSERT") || is("UPDATE")) && !has(&["returning"]);
+        let stored_code_may_skip = contains_any(inner, &["ignore", "handler"]);
         Some(Self {
             trace,
-            counts_changes: is("UPDATE") && trace == Trace::ExclusiveLocks && !may_leave_rows_unseen,
+            counts_changes,
             skips_duplicates,
-            counts_duplicates: skips_duplicates
-                && (is("INSERT") || is("UPDATE"))
-                && !has(&["returning"])
-                && !contains_any(inner, &["ignore", "handler"]),
+            counts_duplicates: skips_duplicates && replies_with_ok && !stored_code_may_skip,
             stores_rows: has(&["insert", "replace", "update"]),
             skips,
             writes_what_it_locks: !may_leave_rows_unseen && trace < Trace::AnyLocks,
@@ -197,21 +200,27 @@ impl Behavior {
         self.stores_rows
     }
 
-    /// The statement's trace, given the packet that has ended its reply.
-    pub(crate) fn trace(&self, end: &[u8]) -> Trace {
-        match OkPacket::read(end).filter(|_| self.counts_changes && end.first() == Some(&0)) {
+    /// The statement's trace. If its whole reply is one OK packet, and `payload` is that packet, the counts may narrow the trace.
+    pub(crate) fn trace(&self, payload: &[u8]) -> Trace {
+        match as_ok_packet(payload).filter(|_| self.counts_changes) {
             Some(ok) => trace_of_update(&ok),
             None => self.trace,
         }
     }
 
-    /// Whether the statement may have skipped a duplicate, given the last packet of its reply.
-    pub(crate) fn may_have_skipped(&self, end: &[u8]) -> bool {
-        match OkPacket::read(end).filter(|_| self.counts_duplicates && end.first() == Some(&0)) {
+    /// Whether the statement may have skipped a duplicate. If its whole reply is one OK packet, and `payload` is that packet, the
+    /// absence of warnings may rule that out.
+    pub(crate) fn may_have_skipped(&self, payload: &[u8]) -> bool {
+        match as_ok_packet(payload).filter(|_| self.counts_duplicates) {
             Some(ok) => ok.warnings > 0,
             None => self.skips_duplicates,
         }
     }
+}
+
+/// Parses a payload if it is an OK packet, which starts with 0. The packet that ends a result set does not count.
+fn as_ok_packet(payload: &[u8]) -> Option<OkPacket> {
+    OkPacket::read(payload).filter(|_| payload.first() == Some(&0))
 }
 
 fn contains_any(vocabulary: &BTreeSet<String>, words: &[&str]) -> bool {

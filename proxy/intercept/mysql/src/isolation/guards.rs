@@ -25,11 +25,14 @@ pub(super) async fn await_children(
     tx: &mut Transaction,
     tables: &[Keyed],
 ) -> Result<(), WaitError> {
+    if tx.isolation != Isolation::ReadCommitted {
+        return Ok(());
+    }
     let xid = tx.xid();
 
     // Find the undecided transactions that have added or removed children of the reserved rows.
     let mut writers = BTreeSet::new();
-    for (entry, _) in tables.iter().filter(|_| tx.isolation == Isolation::ReadCommitted) {
+    for (entry, _) in tables {
         let rows = tx.reservations.expected().exclusive.iter();
         writers.append(&mut child_writers(&link.resource.undecided, entry, rows, xid));
     }

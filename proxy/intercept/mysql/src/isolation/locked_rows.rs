@@ -92,19 +92,17 @@ pub(crate) async fn reserve_read(
 
 /// Whether the read should try its row locks without waiting ([`try_lock_rows`]), because it may choose other rows than it has
 /// reserved. A worker that takes the next job from a queue does that.
-///
-/// It may choose others if it has a LIMIT and does not name its row by key (`added_at`). `try_lock_rows` adds NOWAIT to a plain
-/// FOR UPDATE in an open transaction. That needs MySQL, because on MariaDB the error may end the transaction.
 fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
     let locking = &read.plan.locking;
-    locking.limit.is_some()
-        && read.added_at.is_none()
-        && locking.waits
-        && locking.exclusive
-        && locking.nested.is_none()
-        && link.state.in_transaction()
-        && !link.mysql.is_mariadb()
-        && may_reserve(link, tx)
+
+    // Only a read that names its row by key gets added columns.
+    let names_its_row = read.added_at.is_some();
+    let may_choose_others = locking.limit.is_some() && !names_its_row;
+
+    // NOWAIT can be appended only to a plain FOR UPDATE at the end of the text. On MariaDB its error may end the transaction.
+    let can_add_nowait =
+        locking.waits && locking.exclusive && locking.nested.is_none() && !link.mysql.is_mariadb();
+    may_choose_others && can_add_nowait && link.state.in_transaction() && may_reserve(link, tx)
 }
 
 /// Locks the rows, and waits until no other global transaction holds them. `reserved` is how this run's reservation has ended.
@@ -123,13 +121,7 @@ pub(crate) async fn lock_and_wait(
     let locking = &read.plan.locking;
     let autocommit = link.state.autocommits();
     if !rerun.is_set_up() {
-        // Find out once how a run can be taken back. With `autocommit = 0` and no transaction known to be open, that costs a
-        // round trip. A read without SKIP LOCKED pays it only if it has waited already. A read with NOWAIT gets no way to be
-        // taken back.
-        let is_known =
-            link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
-        let may_restart = locking.skips || (locking.waits && is_known);
-        rerun.set_up(if may_restart { Restart::of(link, tx.has_written()).await? } else { None });
+        rerun.set_up(restart_for(link, tx, read, reserved).await?);
     }
 
     // A read with SKIP LOCKED leaves out the rows that have global locks, instead of waiting for them. `wanted` gives the lock
@@ -176,6 +168,24 @@ pub(crate) async fn lock_and_wait(
         AfterRun::RunAgain => Ok(Locked::RunAgain),
         AfterRun::Failed(error) => Err(LockFailure::Refused(ClientError::miss(read.xid, &error))),
     }
+}
+
+/// How a run of the read can be taken back. `None` if that is impossible, or not worth finding out.
+async fn restart_for(
+    link: &mut Link,
+    tx: &Transaction,
+    read: &Read<'_>,
+    reserved: Reserved,
+) -> Result<Option<Restart>, End> {
+    let locking = &read.plan.locking;
+
+    // With `autocommit = 0` and no transaction known to be open, `Restart::of` costs a round trip.
+    let costs_nothing = link.state.autocommit() || link.state.in_transaction();
+
+    // A read with SKIP LOCKED needs a restart to give back the rows that it must skip. A read that waits pays for one only if
+    // its rows are contended. A read with NOWAIT fails at a conflict, and so never runs again.
+    let is_wanted = locking.skips || (locking.waits && (costs_nothing || reserved == Reserved::AfterWait));
+    if is_wanted { Restart::of(link, tx.has_written()).await } else { Ok(None) }
 }
 
 /// Whether a locking read has returned other rows than the proxy locked and checked.

@@ -119,6 +119,15 @@ pub(crate) async fn analyze_read<'a>(
         return Err(NoRead::Unclear);
     }
     let mut read = Read { xid, statement, plan, values, added_at: None, takes_image: false };
+    choose_added_columns(link, &mut read, &sql);
+    Ok(read)
+}
+
+/// Sets `added_at` and `takes_image` if the read can identify its row by added columns, and so needs no key query. `sql` is the
+/// text that was analysed.
+fn choose_added_columns(link: &Link, read: &mut Read<'_>, sql: &Sql) {
+    let statement = read.statement;
+    let command = &statement.command;
 
     // The reply to a read with added columns is held back and edited, so it must be one plain result of one row. The columns are
     // inserted into the client's own bytes, so the analysed text must not be a converted copy of those.
@@ -132,12 +141,11 @@ pub(crate) async fn analyze_read<'a>(
         // In an open local transaction of a global one, the row is likely to be written next. The added columns are then its
         // whole image, unless a temporary table may hide the table.
         let from = read.plan.locking.from;
-        let may_be_written = scope == Scope::Global && !link.state.autocommits();
+        let may_be_written = read.xid.is_some() && !link.state.autocommits();
         read.takes_image =
             may_be_written && added.image.is_some() && link.settings.is_real_table(&entry.name);
         read.added_at = Some(sql.source_of(from..from).start);
     }
-    Ok(read)
 }
 
 impl Read<'_> {

@@ -150,13 +150,13 @@ impl Lookups {
         record: &UndoRecord,
         is_written: IsWritten<'_>,
     ) -> Option<()> {
-        // `with_image` collects the lock keys of the rows that the undo record has.
-        let mut with_image = BTreeSet::new();
-
         // With `has_more_keys`, the coordinator has left some of the branch's keys out, so the list would be incomplete.
         if branch.has_more_keys {
             return None;
         }
+
+        // Add the rows of the undo record, and collect their lock keys in `with_image`.
+        let mut with_image = BTreeSet::new();
         for row in History::all(record)? {
             // If the catalog fails, the caller treats the whole branch as touched.
             let entry = mysql.table(&row.shape.schema, &row.shape.name).await.ok()??;
@@ -171,20 +171,7 @@ impl Lookups {
                     .insert(lock_key(&entry.name, &Canonical { index, bytes, shown: Default::default() }));
             }
 
-            // Add the parents and children whose link to the row has changed. `suppressible_foreign_keys` has the foreign keys
-            // from and to the table. It is `None` if one is on a generated column, and the branch is then unclear.
-            let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
-            let to_parents = foreign_keys.parents.iter().map(Neighbour::parent);
-            let to_children = foreign_keys.children.iter().map(Neighbour::child);
-            for Neighbour { table, own_columns, its_columns } in to_parents.chain(to_children) {
-                if !is_written(&table) {
-                    continue;
-                }
-                let values = row.changed_values(&own_columns)?;
-                if !values.is_empty() {
-                    self.lookup(mysql, &table).await?.values.entry(its_columns).or_default().extend(values);
-                }
-            }
+            self.add_neighbours(mysql, &entry, &row, is_written).await?;
         }
 
         // A row that was only locked has no image, so its key comes from the global lock. An existence lock names no row: it
@@ -196,6 +183,31 @@ impl Lookups {
                 if key.index() == table.key.name {
                     lookup.rows.insert(key_values(table, key.value(), key.shown())?);
                 }
+            }
+        }
+        Some(())
+    }
+
+    /// Adds the parents and children whose link to an undecided row of the table `entry` has changed. `None` if they cannot be
+    /// looked up.
+    async fn add_neighbours(
+        &mut self,
+        mysql: &MySql,
+        entry: &Entry,
+        row: &History<'_>,
+        is_written: IsWritten<'_>,
+    ) -> Option<()> {
+        // These are the foreign keys from and to the table. They are missing if one is on a generated column.
+        let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
+        let to_parents = foreign_keys.parents.iter().map(Neighbour::parent);
+        let to_children = foreign_keys.children.iter().map(Neighbour::child);
+        for Neighbour { table, own_columns, its_columns } in to_parents.chain(to_children) {
+            if !is_written(&table) {
+                continue;
+            }
+            let values = row.changed_values(&own_columns)?;
+            if !values.is_empty() {
+                self.lookup(mysql, &table).await?.values.entry(its_columns).or_default().extend(values);
             }
         }
         Some(())

@@ -118,7 +118,7 @@ pub(crate) async fn check_key_error_within(
     for name in tables.written.iter().filter(|name| !resource.rules.excludes(name)) {
         let (schema, table) = name.split_once('.').unwrap_or_default();
         let finding = match link.mysql.table(schema, table).await {
-            Ok(Some(entry)) if code != DUPLICATE_KEY => {
+            Ok(Some(entry)) if NO_PARENT.contains(&code) => {
                 MissingParent::new(&entry, None).find(&resource.undecided, tx.xid(), tx.write_mark).await
             }
             Ok(Some(entry)) => {
@@ -209,8 +209,12 @@ fn gives_its_parents(job: Job<'_>) -> bool {
 }
 
 /// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. Without an error message, neither
-/// the index nor the value is known, so each index that may be the cause is checked. An INSERT needs that only for computed
-/// indexes, because its capture finds and locks the rows that it has met in the others.
+/// the index nor the value is known, so each unique index that may be the cause is checked:
+///
+/// | Index | INSERT | UPDATE |
+/// |---|---|---|
+/// | `computed`: on an expression or a generated column | all | those that depend on an assigned column |
+/// | `plain`: on ordinary columns | none, because its capture locks the rows that it has met there | those with an assigned column |
 pub(crate) async fn check_skipped_duplicates(
     link: &mut Link,
     tx: &mut Transaction,
@@ -220,9 +224,7 @@ pub(crate) async fn check_skipped_duplicates(
 ) -> Result<AfterRun, End> {
     let Ok(table) = &entry.table else { return Ok(AfterRun::Stands) };
 
-    // The capture leaves two kinds of unique index to check here. A `computed` one is on an expression or a generated column
-    // whose value the write may change. The table lists those among its `derived` keys, as `Locked::WithRow`. A `plain` one is on
-    // ordinary columns that an UPDATE assigns.
+    // The table lists its computed unique indexes among its `derived` keys, as `Locked::WithRow`.
     let computed = table.derived.iter().filter(|index| index.locked == Locked::WithRow);
     let computed = computed.filter(|index| write.verb == Verb::Insert || index.follows(&write.assigned));
     let is_assigned =

@@ -86,7 +86,7 @@ pub(crate) async fn lock_rows(
         }
     }
     let keys = query_keys(link, read, read.keys(passed), needs_begin).await?;
-    identify(link, read, keys, LockedRows::default(), max_rows)
+    identify(link, read, keys, max_rows)
 }
 
 /// Runs the read itself, with the columns that identify its row added at the offset `at`. `None`: that has not worked, and a key
@@ -148,19 +148,19 @@ pub(crate) async fn try_lock_rows(
     let needs_begin = false;
     match query_keys(link, read, query, needs_begin).await? {
         Some(QueryResult::Error(error)) if error.code == LOCK_NOWAIT => Ok(None),
-        keys => identify(link, read, keys, LockedRows::default(), max_rows).map(Some),
+        keys => identify(link, read, keys, max_rows).map(Some),
     }
 }
 
-/// Decodes `keys`, the result of a key query, and adds its rows to `taken`.
+/// Decodes `keys`, the result of a key query.
 fn identify(
     link: &Link,
     read: &Read<'_>,
     keys: Option<QueryResult>,
-    mut taken: LockedRows,
     max_rows: Option<usize>,
 ) -> Result<LockedRows, LockFailure> {
     let tables = read.tables();
+    let mut taken = LockedRows::default();
     let rows = match keys {
         Some(QueryResult::Rows(rows)) => rows,
         Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {

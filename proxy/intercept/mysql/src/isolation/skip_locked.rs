@@ -64,8 +64,8 @@ async fn lock_free_rows(
     rerun: &mut Rerun,
     HeldRows { hold, attempts }: &mut HeldRows,
 ) -> Result<Locked, LockFailure> {
-    let (mut taken, met) = Hold::during(hold, lock_and_check(link, read, options, &[])).await?;
-    let Some(mut met) = met else { return Ok(Locked::Rows(taken)) };
+    let (taken, met) = Hold::during(hold, lock_and_check(link, read, options, &[])).await?;
+    let Some(met) = met else { return Ok(Locked::Rows(taken)) };
 
     // `taken` has all rows that this run has locked, and `met` those of them that have a global lock.
     let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
@@ -86,9 +86,21 @@ async fn lock_free_rows(
         hold_undecided(link, read, hold).await;
         return Ok(Locked::RunAgain);
     }
+    lock_further_rows(link, read, options, hold, taken, met).await
+}
 
-    // Otherwise this run keeps their row locks, and searches on without them. `passed` has the rows to leave out. The first query
-    // has begun the transaction, so the later ones get `autocommit: false`.
+/// Searches on without the rows in `met`, whose row locks this run cannot give back. Each round leaves out by key all rows with a
+/// global lock that the earlier ones have taken, until a round meets none.
+async fn lock_further_rows(
+    link: &mut Link,
+    read: &Read<'_>,
+    options: LockOptions,
+    hold: &mut Option<Hold>,
+    mut taken: LockedRows,
+    mut met: HeldLocks,
+) -> Result<Locked, LockFailure> {
+    // The first query has begun the transaction.
+    let options = LockOptions { autocommit: false, ..options };
     let mut passed = Vec::new();
     loop {
         passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
@@ -98,15 +110,10 @@ async fn lock_free_rows(
             return Err(LockFailure::Refused(met.failure.because(&why)));
         }
         hold_undecided(link, read, hold).await;
-        (taken, met) = match Hold::during(
-            hold,
-            lock_and_check(link, read, LockOptions { autocommit: false, ..options }, &passed),
-        )
-        .await?
-        {
-            (taken, Some(met)) => (taken, met),
-            (taken, None) => return Ok(Locked::Rows(taken)),
-        };
+        let (next_taken, next_met) = Hold::during(hold, lock_and_check(link, read, options, &passed)).await?;
+        let Some(next_met) = next_met else { return Ok(Locked::Rows(next_taken)) };
+        taken = next_taken;
+        met = next_met;
     }
 }
 

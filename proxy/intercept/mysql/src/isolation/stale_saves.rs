@@ -41,7 +41,8 @@ pub(crate) async fn refuse_stale_save(
         return Ok(());
     }
     let (saved, literals) = Box::pin(saved_rows(link, write)).await?.unzip();
-    let (literals, limit) = (literals.unwrap_or_default(), link.lock_wait());
+    let literals = literals.unwrap_or_default();
+    let limit = link.lock_wait();
     let checked = Box::pin(check_save(&mut link.lock_check(xid), saved.as_ref(), &literals, limit)).await;
     WaitError::of_check(xid, checked)
 }

@@ -68,7 +68,7 @@ pub(crate) async fn read_with_added_columns(
     let Some(extended) = extended else { return Ok(ExtendedRead::Impossible) };
 
     // Run the read, and buffer its reply instead of sending it. `frames` is `None` if the reply is too large for the buffer.
-    link.client.hold_up_to(MAX_PAYLOAD);
+    link.client.buffer_up_to(MAX_PAYLOAD);
     let run = link.relay_but_end(&extended, in_own_transaction).await;
     let frames = link.client.release_whole().ok();
     let (relayed, mut end) = run?;

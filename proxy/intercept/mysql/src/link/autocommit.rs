@@ -68,8 +68,11 @@ pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> R
 async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<RunInTransaction, End> {
     let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
 
-    // `true` says that the proxy has begun the transaction, so the status flags that the client gets must not show it.
-    let (relayed, end) = reply_but_end(&mut link.client, &mut link.server, Expect::Results, true).await?;
+    // The proxy has begun the transaction, so the status flags that the client gets must not show it.
+    let hides_transaction = true;
+    let (relayed, end) =
+        reply_but_end(&mut link.client, &mut link.server, Expect::Results, hides_transaction).await?;
+
     // A killed BEGIN may still have opened a transaction, so the reply's status flags decide.
     let last = end_packet(&end.payload, link.server.deprecates_eof());
     let has_autocommitted = !begun && last.is_some_and(|last| last.status & IN_TRANS == 0);
@@ -93,15 +96,19 @@ pub(crate) fn log_unchecked_commit(resource: &Resource) {
 ///
 /// `own` is the payload of the statement's OK, `ok` its parsed form, and `commit` the payload of the COMMIT's OK.
 pub(crate) fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
-    let reply =
-        |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
+    // An OK packet lists changes of the session's state, each with a number for its kind. The kinds below `COMMIT_NAME` are
+    // variables, the schema and the state-changed flag, which stay. Those above it describe the proxy's transaction.
     let mut all = changes::of(own, ok);
-
-    // `changes::of` lists the session state changes in an OK packet, each with a number for its kind. `COMMIT_NAME` is the kind
-    // that carries a GTID. The kinds below it are variables, the schema and the state-changed flag, which stay. Those above it
-    // describe the transaction, which the proxy's BEGIN caused. `outside` clears the status flags of that transaction.
     all.retain(|(kind, _)| *kind < COMMIT_NAME);
-    all.extend(commit.map(reply).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
+
+    // `COMMIT_NAME` itself is the kind that carries a GTID, which only the COMMIT has.
+    if let Some(commit) = commit
+        && let Some(commit_ok) = OkPacket::read(commit)
+    {
+        all.extend(changes::of(commit, &commit_ok).into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
+    }
+
+    // `outside` clears the status flags of the proxy's transaction.
     changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)
 }
 

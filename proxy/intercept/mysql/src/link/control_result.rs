@@ -60,13 +60,13 @@ pub(crate) async fn send_control_result(
     has_joined: bool,
 ) -> Result<(), End> {
     // The end of an xid is secret, because whoever has the whole xid can join or roll back its transaction. The server's logs
-    // must not get that part, so the server renders a mask in its place. `one_row` makes the query return its row even if
-    // `sql_select_limit` is 0.
+    // must not get that part, so the server renders a mask in its place.
     let (shown, secret) = value.map(secret::split).unzip();
     let secret = secret.unwrap_or_default();
     let query = || {
         let mask = char::from(secret::MASK).to_string().repeat(secret.len());
         let value = shown.map_or("NULL".to_owned(), |shown| format!("'{shown}{mask}'"));
+        // `one_row` makes the query return its row even if `sql_select_limit` is 0.
         one_row(&format!("SELECT {value} AS {}", identifier(column)))
     };
     let settings = settings_for_reuse(link);
@@ -92,11 +92,7 @@ pub(crate) async fn send_control_result(
         None => {
             let mut packets = render(link, control_results, &query(), shape, settings).await?;
             if let Some(row) = row_of(&mut packets) {
-                // Replace the mask byte by byte, from the end. In UTF-16 and UTF-32, zero bytes lie between the characters.
-                let masked = row.iter_mut().rev().filter(|byte| **byte == secret::MASK);
-                for (byte, real) in masked.zip(secret.bytes().rev()) {
-                    *byte = real;
-                }
+                unmask(row, secret);
             }
             packets
         }
@@ -116,6 +112,15 @@ pub(crate) async fn send_control_result(
         reply.extend(frames);
     }
     Ok(link.client.write(&reply).await?)
+}
+
+/// Puts the `secret` in place of the mask that ends a rendered row. It goes byte by byte from the end, because in UTF-16 and
+/// UTF-32 zero bytes lie between the characters.
+fn unmask(row: &mut [u8], secret: &str) {
+    let masked = row.iter_mut().rev().filter(|byte| **byte == secret::MASK);
+    for (byte, real) in masked.zip(secret.bytes().rev()) {
+        *byte = real;
+    }
 }
 
 /// The session's variables, if a reply may be remembered or reused now. With state tracking, or after a failed statement, the

@@ -131,14 +131,22 @@ impl Handles {
 
     /// The server's statement that a new handle for this text can share. `now` is what the text's columns follow from at present.
     ///
-    /// `None` means that the server must prepare the text. That is also so if it comes again with the same tag, because the
-    /// client may want two cursors, or if its tables have changed, because its columns may then differ.
+    /// `None` means that the server must prepare the text.
     pub(crate) fn find(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<u32> {
         let statement = *self.by_text.get(text)?;
         let shared = self.shared.get(&statement)?;
+
+        // A client that prepares the very same text again may want two cursors.
+        if shared.newest.tag == comments.tag {
+            return None;
+        }
+
+        // The stored reply describes the result's columns, which may differ once its tables have changed.
         let has_columns = shared.reply.get(COLUMN_COUNT) != Some(&[0, 0]);
-        (shared.newest.tag != comments.tag && (!has_columns || shared.source.still_holds(now)))
-            .then_some(statement)
+        if has_columns && !shared.source.still_holds(now) {
+            return None;
+        }
+        Some(statement)
     }
 
     /// Records a statement that the server has prepared, so that later handles of this `text` can share it. The caller then gives
@@ -162,7 +170,10 @@ impl Handles {
     /// shared.
     pub(crate) fn add(&mut self, statement: u32, comments: Comments) -> Option<(u32, &[u8])> {
         let shared = self.shared.get_mut(&statement)?;
-        (shared.handles, shared.newest) = (shared.handles + 1, comments);
+        shared.handles += 1;
+        shared.newest = comments;
+
+        // The ids wrap around, so some may still be in use.
         let handle = loop {
             self.issued = (self.issued + 1) % IDS.len() as u32;
             if !self.handles.contains_key(&(IDS.start + self.issued)) {
@@ -191,8 +202,13 @@ impl Handles {
         }
     }
 
+    /// Whether the statement has run with any type at all.
+    pub(crate) fn has_seen_types(&self, statement: u32) -> bool {
+        self.shared.get(&statement).is_some_and(|shared| !shared.seen_types.is_empty())
+    }
+
     /// Whether the statement has run with another type for one of these parameters. A parameter that `types` lacks counts as
-    /// different. So with an empty list, this says whether the statement has run with any type at all.
+    /// different.
     pub(crate) fn has_seen_other_types(&self, statement: u32, types: &[ParamType]) -> bool {
         let differs = |(at, seen): &(usize, ParamType)| {
             types.get(*at).is_none_or(|own| own[0] != NULL_TYPE && own != seen)

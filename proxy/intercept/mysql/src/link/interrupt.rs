@@ -38,18 +38,22 @@ impl Interrupts {
         gate: (Arc<InterruptGate>, Arc<WriteLog>),
         prepared_wait: Option<Arc<PreparedWait>>,
     ) {
-        (self.gate, self.prepared_wait) = (Some(gate), prepared_wait);
+        self.gate = Some(gate);
+        self.prepared_wait = prepared_wait;
     }
 
     /// Records a moment before the snapshot that the next statement uses. Only an undo after that `mark` can explain MariaDB's
     /// error for a row that has changed since the snapshot.
     pub(crate) fn snapshot_follows(&mut self, resource: &Arc<Resource>, mark: Moment) {
-        self.snapshot.get_or_insert_with(|| (resource.clone(), mark)).1 = mark;
+        match &mut self.snapshot {
+            Some((_, since)) => *since = mark,
+            None => self.snapshot = Some((resource.clone(), mark)),
+        }
     }
 
     /// Whether [`Self::translate_error`] may replace an error with this number.
     pub(super) fn may_translate(&self, code: u16) -> bool {
-        code == INTERRUPTED && self.gate.is_some() || code == CHANGED_SINCE_SNAPSHOT
+        (code == INTERRUPTED && self.gate.is_some()) || code == CHANGED_SINCE_SNAPSHOT
     }
 
     /// Whether the proxy has interrupted the statement, and `deadlock_handled` has not taken its error yet.

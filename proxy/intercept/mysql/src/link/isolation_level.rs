@@ -51,6 +51,14 @@ impl LevelTracker {
     /// For example, `SET TRANSACTION ISOLATION LEVEL READ COMMITTED` sets `overridden`, `lowered` and `given`. The BEGIN after it
     /// keeps them. The first statement in the transaction sets `begun`, and the first one after its end clears all four.
     pub(crate) fn note(&mut self, sql: &[u8], in_transaction: bool) {
+        self.expire_own_level(sql, in_transaction);
+        if !sql.is_empty() {
+            self.note_override(sql, in_transaction);
+        }
+    }
+
+    /// Forgets a transaction's own level as far as it may no longer apply to the statement `sql`.
+    fn expire_own_level(&mut self, sql: &[u8], in_transaction: bool) {
         // A transaction's own level ends with that transaction.
         if self.begun && !in_transaction {
             self.overridden = false;
@@ -69,16 +77,16 @@ impl LevelTracker {
             self.given = None;
         }
         self.is_given_level_used = true;
-        if sql.is_empty() {
-            return;
-        }
+    }
 
-        // Find out whether this statement may give a transaction its own level. A CALL or an EXECUTE may run any SET. `effect`
-        // says which session state a text may change: `None` for a query that only mentions these words, and `Settings` for a
-        // single SET that leaves the schema and `sql_mode` alone.
+    /// Records the level that the statement `sql` may give to a transaction, if any.
+    fn note_override(&mut self, sql: &[u8], in_transaction: bool) {
+        // A query that only mentions these words has no `effect` on the session.
         let names_level =
             mentions(sql, b"TX_ISOLATION") || (mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION"));
         let sets_level = names_level && effect(sql) != Effect::None;
+
+        // A SET SESSION outside a transaction changes only the default. Inside one, it leaves the transaction at its old level.
         let may_run_any_set = starts_with(sql, &["CALL", "EXECUTE"]);
         let may_override = may_run_any_set || (sets_level && (in_transaction || !sets_only_default(sql)));
         if !may_override {
@@ -92,7 +100,8 @@ impl LevelTracker {
             return;
         }
 
-        // The level is certain only after a single `SET TRANSACTION …` outside a transaction.
+        // The level is certain only after a single `SET TRANSACTION …` outside a transaction. `Effect::Settings` shows that the
+        // text is a single SET.
         let level = named_level(sql);
         let is_set_transaction = second_word(sql)
             .is_some_and(|word| word.eq_ignore_ascii_case(b"TRANSACTION"))

@@ -288,9 +288,8 @@ impl Statements {
     pub(super) fn note_handle_types(&mut self, head: &[u8], attributes: bool) {
         let Some((id, types)) = self.coming_types(head, attributes) else { return };
 
-        // A fresh statement has not run with any type yet, so this handle is the first to give it types. Every type differs from
-        // the empty list.
-        let is_fresh = !self.handles.has_seen_other_types(id, &[]);
+        // A fresh statement has not run with any type yet, so this handle is the first to give it types.
+        let is_fresh = !self.handles.has_seen_types(id);
         self.handles.note_types(id, &types);
         if let Some(prepared) = self.known.get_mut(&id) {
             let handle = params::statement_id(head);
@@ -335,9 +334,14 @@ impl Statements {
             _ => {}
         }
 
-        // Another handle takes the statement over. Drop the long data of the last user, and swap the types and the tag.
-        // `statement` is the start of a command with the server's id, by which the methods below find the statement.
-        let statement = [&head[..1], &id.to_le_bytes()].concat();
+        self.hand_over(id, user, handle, head[0])
+    }
+
+    /// Makes `handle` the user of the shared statement `id` in place of `user`, before a command with this `code`. It drops the
+    /// long data of the last user, and swaps the parameter types and the tag.
+    fn hand_over(&mut self, id: u32, user: u32, handle: u32, code: u8) -> Option<Resolved> {
+        // The methods below find a statement by the start of a command that names it.
+        let statement = [&[code][..], &id.to_le_bytes()].concat();
         let needs_reset = self.sent_ahead(&statement).then_some(id);
         if needs_reset.is_some() {
             // The last user cannot be executed without its long data, so its handle becomes invalid.

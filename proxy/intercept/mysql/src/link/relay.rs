@@ -64,11 +64,12 @@ pub(crate) async fn relay_reply(
     let code = command.code();
     let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
 
-    // If the proxy's own queries have changed the tracked state, the final packet must be rewritten. `tracked.read` notes that
-    // the client has read a result set itself, so the flags for a read need no longer be hidden.
+    // If the proxy's own queries have changed the tracked state, the final packet must be rewritten.
     if TRACKED_COMMANDS.contains(&code) && !server.tracked.leaves_replies_unchanged() {
-        let (relayed, end) = reply_but_end(client, server, expect, false).await?;
+        let hides_transaction = false;
+        let (relayed, end) = reply_but_end(client, server, expect, hides_transaction).await?;
         if end.payload.first() == Some(&0xfe) {
+            // The client has read a result set itself, so the flags for a read need no longer be hidden.
             server.tracked.read();
         }
         let reply = server.tracked.send_reply(&end.payload);
@@ -123,8 +124,8 @@ pub(crate) async fn reply_but_end(
                 if end.payload.first() != Some(&0xff)
                     && let Some(ok) = OkPacket::read(&end.payload)
                 {
-                    // `false`: the packet answers the client's command, and not a query of the proxy.
-                    server.tracked.observe_reply(&end.payload, &ok, false);
+                    let answers_proxy = false;
+                    server.tracked.observe_reply(&end.payload, &ok, answers_proxy);
                 }
                 return Ok((Relayed { rows: tracker.rows, outcome: tracker.outcome }, end));
             }
@@ -295,9 +296,10 @@ async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> 
     }
 }
 
-/// Waits until the whole command is buffered, and returns its size with the frame headers, and its last sequence id. A command
-/// may need a *fence*, the lock that keeps global transactions out of its tables. If it were streamed under that fence, a slow
-/// client could prolong the fence.
+/// Waits until the whole command is buffered, and returns its size with the frame headers, and its last sequence id.
+///
+/// A caller needs this to search the whole command, or before it takes a *fence*, the lock that keeps global transactions out of
+/// tables. If the command were streamed under that fence, a slow client could prolong the fence.
 pub(crate) async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
     let mut bytes = 0;
     while bytes <= MAX_LENGTH {

@@ -112,9 +112,12 @@ impl ProtocolState {
         // ignored: even with tracking off, MySQL reports it for a BEGIN and for the end by a deadlock.
         self.is_tracked |= outcome.transaction.is_some_and(|state| state[1..] != NO_TRANSACTION[1..]);
         if let Some(status) = outcome.status {
-            (self.status, self.unverified_error) = (status, None);
+            self.status = status;
+            self.unverified_error = None;
         }
-        outcome.error.into_iter().for_each(|code| self.statement_failed(code));
+        if let Some(code) = outcome.error {
+            self.statement_failed(code);
+        }
     }
 
     /// The server has returned an error that may have ended the transaction.
@@ -171,7 +174,8 @@ impl ProtocolState {
 
     /// The server has reset the session.
     pub(super) fn session_reset(&mut self) {
-        (self.tables_locked, self.aborted) = (false, None);
+        self.tables_locked = false;
+        self.aborted = None;
     }
 }
 

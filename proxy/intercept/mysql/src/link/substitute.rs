@@ -47,13 +47,12 @@ pub(crate) fn code_of(result: &[u8]) -> Option<u16> {
 
 /// Prepares `sql`, a substitute without parameters. Returns the command that executes and closes it. `None`: the server rejects
 /// it, as it will usually reject the original.
-///
-/// The five bytes behind the statement id are the flags, 0, and the iteration count, 1.
 pub(crate) async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
-    Ok(prepare(server, sql.as_bytes())
-        .await?
-        .1
-        .map(|id| execute_and_close([&[command::STMT_EXECUTE], &id[..], &[0, 1, 0, 0, 0]].concat(), id)))
+    let (_, Some(id)) = prepare(server, sql.as_bytes()).await? else { return Ok(None) };
+
+    // The five bytes behind the statement id are the flags, 0, and the iteration count, 1.
+    let execution = [&[command::STMT_EXECUTE], &id[..], &[0, 1, 0, 0, 0]].concat();
+    Ok(Some(execute_and_close(execution, id)))
 }
 
 /// Prepares `text` in place of the statement that a `command` executes. Returns the command that executes it with the same
@@ -68,11 +67,11 @@ pub(crate) async fn prepare_in_place(
     let Some(mut payload) = link.statements.with_types(&command.payload, link.server.has_attributes()) else {
         return Ok(None);
     };
-    Ok(prepare(&mut link.server, text).await?.1.map(|id| {
-        // The statement id follows the command byte.
-        payload[1..5].copy_from_slice(&id);
-        execute_and_close(payload, id)
-    }))
+    let (_, Some(id)) = prepare(&mut link.server, text).await? else { return Ok(None) };
+
+    // The statement id follows the command byte.
+    payload[1..5].copy_from_slice(&id);
+    Ok(Some(execute_and_close(payload, id)))
 }
 
 /// Runs one of the proxy's queries, whose columns are all strings, as a prepared statement. It takes its parameters from the

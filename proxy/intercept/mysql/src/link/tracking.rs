@@ -67,7 +67,9 @@ impl StateTracker {
 
     /// Follows a state that was relayed unchanged.
     pub(super) fn relayed(&mut self, state: TrackedState) {
-        (self.real, self.reported, self.must_report) = (state, state, false);
+        self.real = state;
+        self.reported = state;
+        self.must_report = false;
     }
 
     /// The client has written. Its write would have set every flag that the proxy's queries have set, so those are no longer
@@ -101,7 +103,8 @@ impl StateTracker {
             }
         }
         let reported = (state != self.reported || self.must_report).then_some(state);
-        (self.reported, self.must_report) = (state, false);
+        self.reported = state;
+        self.must_report = false;
         if own == reported {
             return Cow::Borrowed(payload);
         }

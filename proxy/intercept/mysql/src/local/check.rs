@@ -119,17 +119,21 @@ async fn check(
     }
 
     // Wait for the keys, and for the branches that may have hidden rows.
-    let request = |locks| LockRequest { locks, ..LockRequest::default() };
-    link.lock_check(None).await_free(request(locks), wait).await.map_err(CheckFailure::Lock)?;
+    let request = LockRequest { locks, ..LockRequest::default() };
+    link.lock_check(None).await_free(request, wait).await.map_err(CheckFailure::Lock)?;
     if entries.iter().any(|entry| matches!(entry, WriteEntry::Searched(..))) {
         Box::pin(check_searches(link, entries, wait)).await?;
     }
+    await_unclear_branches(link, &unclear, wait).await
+}
 
-    // Wait for the branches whose rows could not all be looked up, so that the session may have touched them. `unclear` has one
-    // key of each.
+/// Waits for the branches whose rows could not all be looked up, so that the session may have touched them. `keys` has one key of
+/// each.
+async fn await_unclear_branches(link: &mut Link, keys: &Locks, wait: Duration) -> Result<(), CheckFailure> {
     let mut undo_deadline = None;
     loop {
-        let checked = link.lock_check(None).await_free(request(unclear.clone()), wait).await;
+        let request = LockRequest { locks: keys.clone(), ..LockRequest::default() };
+        let checked = link.lock_check(None).await_free(request, wait).await;
 
         // The coordinator refuses a wait for an undo, which may need the session's row locks. So the check polls for a short
         // time. If the undo finishes, it has needed nothing that the session has locked.

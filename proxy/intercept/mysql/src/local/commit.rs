@@ -121,12 +121,12 @@ pub(crate) async fn check_and_commit(
         }
     }
 
-    // The statement may have changed the settings that the next one is parsed with. They are then queried with the COMMIT, unless
-    // the session has never queried them. `identity`, the text that identifies the server, is known from the first such query on.
-    let unsettled = link.server.identity().is_some() && link.settings.may_have_changed();
-    let queries = [COMMIT, SETTINGS_QUERY];
-    let mut results = left.query(&mut link.server, &queries[..1 + usize::from(unsettled)]).await?;
-    if let Some(result) = results.pop_if(|_| unsettled) {
+    // The statement may have changed the settings that the next one is parsed with. They are then queried with the COMMIT. A
+    // session's first such query must also read the server's identity, which `SETTINGS_QUERY` does not, so that is left for later.
+    let reads_settings = link.server.identity().is_some() && link.settings.may_have_changed();
+    let queries: &[&str] = if reads_settings { &[COMMIT, SETTINGS_QUERY] } else { &[COMMIT] };
+    let mut results = left.query(&mut link.server, queries).await?;
+    if let Some(result) = results.pop_if(|_| reads_settings) {
         // `take_effect` discards the old settings. They must not remain in use if the settings query was killed.
         link.settings.take_effect();
         store_settings(link, &result);
@@ -139,7 +139,9 @@ pub(crate) async fn check_and_commit(
             // Replace the saved diagnostics by this statement's. `combined` gives its OK packet as if it had autocommitted, with
             // the GTID of the COMMIT.
             link.diagnostics.statement_discarded();
-            left.known().into_iter().for_each(|diagnostics| link.autocommit_left(diagnostics));
+            if let Some(diagnostics) = left.known() {
+                link.autocommit_left(diagnostics);
+            }
             Checked::Passed(reply.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
         }
         Some(QueryResult::Error(error)) => {
@@ -200,10 +202,10 @@ pub(crate) async fn finish_or_repeat(
             Checked::Passed(_) => ended_outside(end, failed, deprecate_eof),
             Checked::Repeat => return Ok(Attempt::Repeat),
             // The error replaces a reply that is still buffered. Otherwise it follows the rows that the client already has.
-            Checked::Failed(failed) if !held.is_empty() => {
-                return link.send_reply(&failed).await.map(|()| Attempt::Answered);
+            Checked::Failed(error) if !held.is_empty() => {
+                return link.send_reply(&error).await.map(|()| Attempt::Answered);
             }
-            Checked::Failed(failed) => failed,
+            Checked::Failed(error) => error,
         };
     link.client.write(&held).await?;
     link.send_last_packet(&reply, sequence).await.map(|()| Attempt::Answered)

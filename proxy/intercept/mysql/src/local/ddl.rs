@@ -30,11 +30,13 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_branch::{ClientError, ErrorKind, resource::Resource};
+use atone_proxy_coordinator_client::CallError;
 use atone_proxy_database::{Reach, Tables};
 use atone_proxy_isolation::{
     closure::{Closure, OPTIONAL_WAIT, Users},
     ddl_queue::QueuedDdl,
     fence::Victim,
+    interrupt::Interrupt,
     lock_check::LockRequest,
     server_wait::{Stopped, WaitKind},
 };
@@ -109,6 +111,41 @@ impl Affected {
         Some(closure)
     }
 
+    /// Queues DDL on these tables, and waits for up to `wait` until it may run. Returns its place in the queue, and the closure of
+    /// the parent tables if there is one.
+    ///
+    /// Additive DDL only waits for the local transactions that are open on its tables. Other DDL closes the parent tables, and then
+    /// raises a fence, which waits until the tables have no global locks.
+    async fn await_turn(
+        self,
+        resource: &Resource,
+        session: u64,
+        is_additive: bool,
+        wait: Duration,
+        interrupt: Interrupt,
+    ) -> Result<(QueuedDdl, Option<Closure>), CallError> {
+        let parents = if is_additive { None } else { self.close_parents(resource, session, wait).await };
+        let has_children = !self.children.is_empty();
+        let begun = Instant::now();
+        let mut queued = self.queue(resource, session);
+        if is_additive {
+            queued.await_open_transactions(wait).await;
+            return Ok((queued, parents));
+        }
+
+        // MySQL locks the altered table first, and then its children. A transaction that has written a child row holds the
+        // child's lock. If it then inserts a child row that references the altered table, it needs that table's lock, and the two
+        // deadlock. So the open transactions get a moment to finish.
+        if has_children {
+            queued.await_open_transactions(OPTIONAL_WAIT.min(wait / 2)).await;
+        }
+
+        // If the DDL later waits for the row locks of a transaction that waits at this fence, that transaction is the one that
+        // fails.
+        let fenced = queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction).await;
+        fenced.map(|()| (queued, parents))
+    }
+
     /// Creates the statement's place in the lock queue, which closes its tables and their children. `session` is the id of its
     /// server connection. `fence_site` raises no fence: it only collects what is needed to raise one later.
     fn queue(self, resource: &Resource, session: u64) -> QueuedDdl {
@@ -141,7 +178,8 @@ pub(crate) async fn run_ddl(
         return link.fail(&denial).await;
     }
 
-    // Under LOCK TABLES no other transaction can write these tables, so a wait for their global locks suffices.
+    // Two cases need no place in the queue. If none of its tables exists, there is nothing to wait for. Under LOCK TABLES no other
+    // transaction can write these tables, so a wait for their global locks suffices, and additive DDL does not need even that.
     if affected.tables.is_empty() || link.state.tables_locked() {
         let tables = if is_additive { BTreeSet::new() } else { affected.tables };
         return match link.await_free(None, LockRequest::tables(Tables::only(tables))).await {
@@ -150,33 +188,11 @@ pub(crate) async fn run_ddl(
         };
     }
 
-    // Wait for its turn. Additive DDL only waits for the local transactions that are open on its tables. Other DDL closes the
-    // parent tables, and then raises a fence, which waits until the tables have no global locks.
+    // Wait for its turn.
     let resource = link.resource.clone();
     let session = link.server.id();
     let interrupt = link.interrupter();
-    let turn = async {
-        let parents = if is_additive { None } else { affected.close_parents(&resource, session, wait).await };
-        let has_children = !affected.children.is_empty();
-        let begun = Instant::now();
-        let mut queued = affected.queue(&resource, session);
-        if is_additive {
-            queued.await_open_transactions(wait).await;
-            return Ok((queued, parents));
-        }
-
-        // MySQL locks the altered table first, and then its children. A transaction that has written a child row holds the
-        // child's lock. If it then inserts a child row that references the altered table, it needs that table's lock, and the two
-        // deadlock. So the open transactions get a moment to finish.
-        if has_children {
-            queued.await_open_transactions(OPTIONAL_WAIT.min(wait / 2)).await;
-        }
-
-        // If the DDL later waits for the row locks of a transaction that waits at this fence, that transaction is the one that
-        // fails.
-        let fenced = queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction).await;
-        fenced.map(|()| (queued, parents))
-    };
+    let turn = affected.await_turn(&resource, session, is_additive, wait, interrupt);
 
     // `WaitKind::Optional` only says that the server's lock timeout does not end this wait. It does not apply `OPTIONAL_WAIT`,
     // and a fence that is not raised in time still fails the DDL. `_parents` keeps the parent tables closed.

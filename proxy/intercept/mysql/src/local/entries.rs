@@ -74,10 +74,8 @@ fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>
 
     // The best source is the rows themselves, if they were read behind the write.
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
-
-    // `linked`: the values of their foreign keys are checked too. `again` is false, because these rows need not be read once
-    // more.
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
+        // The values of their foreign keys are checked too (`linked`), and the rows need not be read `again`.
         return Some(vec![WriteEntry::Rows { entry, rows, linked: true, again: false }]);
     }
 
@@ -95,9 +93,9 @@ fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>
 
     // The keys are the lock keys only if the table has no other unique or foreign key. After a warning, the server may have
     // stored another key than the given one.
-    let surely = ok.warnings == 0 && table.has_only_its_key();
+    let keys_suffice = ok.warnings == 0 && table.has_only_its_key();
     let lock = |key: &Vec<String>| Some(lock_key(&entry.name, &mysql_images::key_of_numbers(table, key)?));
-    let exclusive = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);
+    let exclusive = keys.iter().map(lock).collect::<Option<_>>().filter(|_| keys_suffice);
     Some(vec![match exclusive {
         Some(exclusive) => WriteEntry::Keys(Locks { exclusive, ..Locks::default() }),
         None => WriteEntry::Inserted { entry, keys },
@@ -111,7 +109,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
 
     // The caller has removed the image query from the plan if `entry_by_key` gives the entry. It applies only if the row existed.
     if plan.image.is_none() && written <= 1 {
-        return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
+        let by_key = entry_by_key(plan)?;
+        return Some(if written == 1 { vec![by_key] } else { Vec::new() });
     }
 
     // The rows that were read before the write are its own only if the counts agree, and if they have kept their keys.

@@ -43,8 +43,7 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
     let head = &link.client.arrived()[HEADER..HEADER + LONG_DATA];
     let code = head[0];
 
-    // Writes are checked unless `local_writes` is `"pass"` (`checks_writes`). At `read_committed`, a read must be checked even
-    // then. Only a prepared write that reads no other rows is known to be no read.
+    // At `read_committed`, any SQL may be a read that needs a check, except a prepared write that reads no other rows.
     let is_plain_write = |sql: &Sql| sql.plan.is_write() && !sql.plan.has_sources();
     let may_read = checks_reads
         && match code {
@@ -53,10 +52,13 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
             }
             code => code == command::QUERY || code == command::STMT_PREPARE,
         };
+
+    // With `local_writes = "pass"`, only such a read needs a check.
     if !link.resource.checks_writes && !may_read {
         return Ok(Large::Passed);
     }
     Ok(match code {
+        // A command of one frame is always small enough to be analysed.
         command::QUERY | command::STMT_PREPARE | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE
             if length < MAX_PAYLOAD =>
         {

@@ -35,8 +35,7 @@ pub(crate) async fn read_in_local(
     statement: &Statement,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
-    // A read that may write is checked by the tables that it may reach. The `false` says that it is no INSERT, UPDATE or DELETE,
-    // whose text the proxy could rewrite.
+    // A read that may write is checked by the tables that it may reach.
     match side_effect(link, &statement.sql).await? {
         SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, Treat::AsOpaque, rerun)).await,
         SideEffect::Locks => Box::pin(lock_by_table(link, tx, statement, rerun)).await,
@@ -79,19 +78,23 @@ pub(crate) async fn lock_in_local(
         Err(NoRead::Unclear) => return Box::pin(lock_by_table(link, tx, statement, rerun)).await,
     };
 
-    // Wait for its rows, and lock them. After `Refused`, the client has got its error. A read of a table that cannot be protected
-    // (`keyless`) is checked by table. So is a read that *drifts*, unless it has SKIP LOCKED or LIMIT. Its rows depend on the
-    // clock or on a subquery, so a key query may find others.
+    // Wait for its rows. After `Refused`, the client has got its error.
     let reserved = reserve_read(link, tx, &read, &settings).await?;
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);
-    } else if !read.plan.keyless.is_empty() || read.only_drifts() {
+    }
+
+    // Two kinds of read are checked by table, because a key query cannot identify their rows. One has a table without a usable
+    // key. The other *drifts*: its rows depend on the clock or on a subquery. With SKIP LOCKED or LIMIT, a drifting read is
+    // restricted to the rows of its key query instead.
+    if !read.plan.keyless.is_empty() || read.only_drifts() {
         return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
     let autocommit = link.state.autocommits();
 
-    // The `None` sets no limit on the number of rows.
-    match lock_and_wait(link, tx, &read, reserved, None, rerun).await {
+    // Lock the rows, and check them for global locks.
+    let max_rows = None;
+    match lock_and_wait(link, tx, &read, reserved, max_rows, rerun).await {
         Ok(Locked::Rows(taken)) if !read.is_left_to_the_server(&taken) => {
             return_rows(link, tx, &read, taken, autocommit).await?;
         }

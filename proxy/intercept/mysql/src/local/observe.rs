@@ -34,13 +34,14 @@ pub(crate) async fn observe_local(
         return Ok(statement.sql.clone());
     }
 
-    // `depth` says how closely the statement must be inspected: not at all, for the functions that it calls, or fully. The
-    // argument of `inspection` says that the session has writes, savepoints or table locks. A command other than a text query
-    // needs nothing more if it has no SQL, or if it needs no inspection, locks nothing, and cannot name a view that writes.
-    let depth = plan.inspection(!tx.writes.is_clear() || link.state.tables_locked());
-    let matters = || depth != Inspection::None || plan.may_lock();
-    let names_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
-    if !command.is_query() && (plan.text().is_empty() || !matters() && !names_view()) {
+    // `depth` says how closely the statement must be inspected: not at all, for the functions that it calls, or fully.
+    let has_writes_or_locks = !tx.writes.is_clear() || link.state.tables_locked();
+    let depth = plan.inspection(has_writes_or_locks);
+    let may_need_check = depth != Inspection::None || plan.may_lock();
+
+    // A command other than a text query needs nothing more if it has no SQL, or if the proxy will only relay it.
+    let may_use_writing_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
+    if !command.is_query() && (plan.text().is_empty() || (!may_need_check && !may_use_writing_view())) {
         return Ok(statement.sql.clone());
     }
 
@@ -51,7 +52,7 @@ pub(crate) async fn observe_local(
     // so an earlier error is still *unverified*, and a ping must tell. `error_handled` takes that error. If this statement
     // autocommits, no transaction is open at all.
     if link.state.unverified_error().is_some()
-        && matters()
+        && may_need_check
         && let Some(code) = link.state.error_handled()
     {
         tx.forget_if_ended(link, code).await?;

@@ -9,7 +9,7 @@
 //! them.
 //!
 //! `Rerun` is the statement's budget of further runs, and `spend` takes one from it. `run_unparsed` is the general route for a
-//! statement of which only the names are known. Its `false` forbids it to rewrite the statement's text.
+//! statement of which only the names are known.
 
 use super::{
     check::check_writes,
@@ -129,11 +129,12 @@ pub(crate) async fn checked_autocommit_read(
     };
     let failed = relayed.failed();
 
-    // The server's error for a locking read is passed on without a check. `RowLocks::Held` makes the check fail as soon as a
-    // writer's rollback is decided, because the undo may need this transaction's row locks.
     let mut checked = if failed && reading.locks {
+        // The server's error for a locking read is passed on without a check.
         ReadVerdict::Stands
     } else {
+        // `RowLocks::Held` makes the check fail as soon as a writer's rollback is decided, because the undo may need this
+        // transaction's row locks.
         check_read(link, reading, window, RowLocks::Held).await?
     };
 
@@ -147,20 +148,24 @@ pub(crate) async fn checked_autocommit_read(
 
     link.roll_back().await?;
 
-    // The check did not wait for an undo while the read held row locks. The ROLLBACK has released those, so it can wait now. In
-    // any case the result is gone, so the read must run again or fail. Its error then says that the rows were undone on every
-    // attempt.
+    // The check did not wait for an undo while the read held row locks. The ROLLBACK has released those, so it can wait now.
     if matches!(&checked, ReadVerdict::Failed(error) if is_being_undone(error)) {
         checked = check_read(link, reading, window, RowLocks::None).await?;
     }
+
+    // The result is gone even if it now `Stands`, so the read must run again or fail.
     let failure = match checked {
         ReadVerdict::Stands | ReadVerdict::Undone(_) if reading.repeats && rerun.spend() => {
             return Ok(Attempt::Repeat);
         }
-        ReadVerdict::Stands | ReadVerdict::Undone(_) => ClientError::undone(SETTING, true),
+        ReadVerdict::Stands | ReadVerdict::Undone(_) => {
+            let on_every_attempt = true;
+            ClientError::undone(SETTING, on_every_attempt)
+        }
         ReadVerdict::Failed(error) => reading.failure(&error),
     };
-    stop_checked(link, tx, failure, true).await.map(answered)
+    let autocommit = true;
+    stop_checked(link, tx, failure, autocommit).await.map(answered)
 }
 
 /// Who has begun the transaction in which a read runs.
@@ -178,7 +183,7 @@ async fn relay_buffered(
     command: &Command,
     begun_by: BegunBy,
 ) -> Result<Option<HeldReply>, End> {
-    link.client.hold_up_to(BUFFER_LIMIT);
+    link.client.buffer_up_to(BUFFER_LIMIT);
     let run = link.relay_but_end(command, begun_by == BegunBy::Proxy).await;
     let held = link.client.release_whole();
     let (relayed, end) = run?;

@@ -203,18 +203,28 @@ impl Look<'_> {
     /// undecided themselves. The `related` queries find their parents and children, and the rows with their unique values. Of
     /// those, only changed ones matter. `None` if the rows cannot be read.
     async fn at(&self, rows: &[RowKey], related: &[String]) -> Option<TouchedRows> {
-        let Self { name, table, trace, .. } = *self;
+        let table = self.table;
         let queries = [&mysql_images::image_without_lock(table, rows)?, related].concat();
         let (committed, latest) =
             tokio::join!(self.read(Visibility::Committed, &queries), self.read(Visibility::Latest, &queries));
         let mut committed = committed?;
-        let latest = latest?;
+        let mut found = self.changed_rows(&committed, &latest?)?;
+
+        let undecided: HashSet<&RowKey> = rows.iter().collect();
+        committed.retain(|row| undecided.contains(&table.key_of(&row.row)));
+        self.add_locked_rows(&committed, &mut found).await?;
+        Some(found)
+    }
+
+    /// The rows whose `committed` and `latest` versions differ.
+    fn changed_rows(&self, committed: &[Captured], latest: &[Captured]) -> Option<TouchedRows> {
+        let Self { name, table, .. } = *self;
         let key = |row: &Captured| table.key_of(&row.row);
 
-        // A row is changed if its committed version (`was`) and its latest one (`is`) differ. Each side is a list, because a
-        // table without a key may have several copies of a row.
+        // Pair each row's committed version (`was`) with its latest one (`is`). Each side is a list, because a table without a key
+        // may have several copies of a row.
         let mut versions: BTreeMap<&[u8], [Vec<&Captured>; 2]> = BTreeMap::new();
-        for (side, rows) in [&committed, &latest].into_iter().enumerate() {
+        for (side, rows) in [committed, latest].into_iter().enumerate() {
             rows.iter().for_each(|row| versions.entry(&row.key.bytes).or_default()[side].push(row));
         }
         let mut found = TouchedRows::new();
@@ -222,35 +232,40 @@ impl Look<'_> {
             // Such a row needs the keys of both versions, and the foreign key values that differ between them.
             let locks = found.entry(key(was.iter().chain(is).next()?)).or_default();
             was.iter().chain(is).for_each(|row| locks.row(name, row));
-            locks.changed(
-                name,
-                was.first().copied(),
-                is.first().copied().filter(|_| was.is_empty() || !table.is_keyless()),
-            );
+
+            // Without a key, `was` and `is` are copies of the same values. If there are both, only their number has changed. That
+            // is treated as the removal of a copy, so that its foreign key values count.
+            let new_version = is.first().copied().filter(|_| was.is_empty() || !table.is_keyless());
+            locks.changed(name, was.first().copied(), new_version);
         }
+        Some(found)
+    }
 
-        // An undecided row is locked if SKIP LOCKED skips it. The trace decides which locks count.
-        let undecided: HashSet<&RowKey> = rows.iter().collect();
-        committed.retain(|row| undecided.contains(&key(row)));
+    /// Adds those of the `undecided` rows to `found` that an open transaction has locked. The trace decides which locks count.
+    /// `None` if the rows cannot be read.
+    async fn add_locked_rows(&self, undecided: &[Captured], found: &mut TouchedRows) -> Option<()> {
+        let Self { name, table, trace, .. } = *self;
 
-        // A *probe* tries to lock the rows through one index, with SKIP LOCKED. There are two kinds, each listed with the least
-        // trace that needs it. To find any lock, a probe tries an exclusive one. It does so through every unique index, because a
-        // duplicate is locked only in the index where it was found. To find only exclusive locks, a probe tries a shared one
-        // through the primary key.
+        // A *probe* tries to lock the rows through one index, with SKIP LOCKED. The rows that it skips are locked. Each probe is
+        // listed with the least trace that needs it:
+        //
+        // * To find any lock, it tries an exclusive one. It does so through every unique index, because a duplicate is locked only
+        //   in the index where it was found.
+        // * To find only exclusive locks, it tries a shared one through the primary key.
         let by_any_key = table.uniques.iter().chain([&table.key]).map(|key| (Trace::AnyLocks, key));
         let probes = by_any_key.chain([(Trace::ExclusiveLocks, &table.key)]);
         for (finds, index) in probes.filter(|(finds, _)| *finds <= trace) {
             let touched::LockAttempt { queries, tried } =
-                touched::lockable(table, index, &committed, finds == Trace::AnyLocks);
+                touched::lockable(table, index, undecided, finds == Trace::AnyLocks);
             let free = self.read(Visibility::Committed, &queries).await?;
             let free: HashSet<_> = free.iter().map(|row| &row.key.bytes).collect();
             for row in tried.into_iter().filter(|row| !free.contains(&row.key.bytes)) {
-                let locks = found.entry(key(row)).or_default();
+                let locks = found.entry(table.key_of(&row.row)).or_default();
                 let keys = if finds == Trace::AnyLocks { &mut locks.shared } else { &mut locks.exclusive };
                 keys.insert(lock_key(name, &row.key));
             }
         }
-        Some(found)
+        Some(())
     }
 
     /// Runs the queries, and returns all their rows. `Visibility::Latest` also sees uncommitted changes. `None` after an error.

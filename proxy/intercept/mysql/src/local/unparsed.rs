@@ -17,8 +17,7 @@
 //!
 //! A `Behavior` also says whether the statement claims rows or skips duplicates.
 //!
-//! `Rerun` says whether a run can be taken back, and `Attempt::Repeat` asks the caller for the next run. `hold_up_to` has
-//! nothing to do with a hold on rows: it concerns the buffered reply.
+//! `Rerun` says whether a run can be taken back, and `Attempt::Repeat` asks the caller for the next run.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -156,25 +155,20 @@ async fn run_reaching(
     let command = &statement.command;
     let plan = statement.plan();
 
-    // Anything but a single read or write, or the EXECUTE of one (`stays_within`), may set savepoints or prepare statements where
-    // the proxy cannot see it. So forget what is known of those.
-    let executes = plan.starts_with(&["EXECUTE"]);
     let may_change_session_unseen = plan.may_be_multi_statement() || !stays_within(link, plan);
     if may_change_session_unseen {
+        // Anything but a single read or write, or the EXECUTE of one, may set savepoints or prepare statements where the proxy
+        // cannot see it.
         tx.writes.forget_savepoints();
         invalidate_prepared(link, plan, &reach);
     }
     if link.state.tables_locked() {
-        // A multi-statement may release the table locks.
-        if plan.may_be_multi_statement()
-            && (plan.says(b"UNLOCK") || plan.says(b"BEGIN") || plan.says(b"START"))
-        {
-            link.state.tables_unlocked();
-        }
-        return run_under_table_locks(link, tx, &reach, command).await.map(answered);
+        return run_under_table_locks(link, tx, &reach, statement).await.map(answered);
     }
-    // It may commit the earlier writes with a statement that the proxy does not see.
-    let may_commit_unseen = plan.may_be_multi_statement() || (executes && may_change_session_unseen);
+
+    // A multi-statement or an EXECUTE may hide a COMMIT, so the transaction's earlier writes are checked now.
+    let may_commit_unseen =
+        plan.may_be_multi_statement() || (plan.starts_with(&["EXECUTE"]) && may_change_session_unseen);
     if may_commit_unseen && let Check::Failed(failure) = check_so_far(link, tx).await? {
         return link.fail(&failure).await.map(answered);
     }
@@ -182,71 +176,67 @@ async fn run_reaching(
         return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
 
-    // Find out what it may do, and wait for the rows that its routines search for.
-    let current = link.settings.current().cloned();
-    let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
-    let arguments = link.params_of(command).unwrap_or_default();
-
-    // `tx.miss_check` is the pending check for rows that were hidden from the statement's own condition. If it is set, the
-    // statement's plan has already waited for those rows. Otherwise that condition counts as a search too.
-    let own_searches = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
-    let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_searches)).await
-    {
+    // Find out what it may do, and tell `rerun` how a run can be taken back.
+    let behavior = match behavior_of(link, tx, statement, &reach, predicted).await {
         Ok(behavior) => behavior,
         // Without its searches, no later check would notice a row that it misses.
-        Err(error) => return link.fail(&ClientError::backend(&error)).await.map(answered),
+        Err(failure) => return link.fail(&failure).await.map(answered),
     };
-    // LOAD DATA requests a file midway, so its reply cannot be buffered.
-    let client_may_act_on_rows =
-        behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await;
-    let is_checked_at_once = client_may_act_on_rows && !may_load(plan.text());
-
-    // Tell `rerun` how a run can be taken back.
+    let is_checked_at_once = is_checked_at_once(link, statement, &behavior).await;
     let has_written = !tx.writes.is_clear();
     behavior.set_up(rerun, link, command, has_written).await?;
-    let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
-    if !run.behavior.searches.is_empty() && (run.reach != Reach::Everything || may_search_anywhere(plan)) {
-        let reserved =
-            reserve_for_routines(link, tx, &run.behavior.searches, &run.behavior.literals, &run.reach);
-        let Some(searched) = Box::pin(reserved).await? else { return Ok(Attempt::Answered) };
-        run.searched = searched;
-    }
-    if let Some((check, literals)) = tx.miss_check.take() {
-        run.searched.push(WriteEntry::Searched(Box::new(check), literals));
-    }
 
-    // With SKIP LOCKED, keep it from the undecided rows. `None` says that it has no xid, so it skips those of all global
-    // transactions. A write that changes all rows that it locks can exclude them in its text. That is done only under settings
-    // that are certain, and only if the client does not use `session_track_transaction_info` (`is_tracked`).
+    // Wait for the rows that it searches for.
+    let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
+    let Some(searched) = run.await_searched_rows(link, tx).await? else { return Ok(Attempt::Answered) };
+    run.searched = searched;
+
+    // With SKIP LOCKED, keep it from the undecided rows. It has no xid (`None`), so it skips those of all global transactions.
     let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
-    let mut rewritten = None;
-    if treat == Treat::AsOneWrite
-        && run.behavior.writes_what_it_locks
-        && !skipped.is_empty()
-        && !link.state.is_tracked()
-    {
-        let settings = link.settings().await?;
-        let input = WriteInput::new(link, statement, settings);
-        rewritten = skipped.exclude(link, command, &input);
-    }
+    let rewritten = run.without_skipped_rows(link, &skipped, treat).await?;
 
     // A rewritten write leaves the undecided rows out, but may still lock them in passing. In autocommit that delays no undo for
     // long, so it needs no hold.
-    let hold = if rewritten.is_some() && link.state.autocommits() {
-        None
-    } else {
-        Box::pin(skipped.hold(link)).await
-    };
+    let needs_hold = rewritten.is_none() || !link.state.autocommits();
+    let hold = if needs_hold { Box::pin(skipped.hold(link)).await } else { None };
 
+    // Run it. The check of a duplicate-key error needs to know the moment before the write.
     let sent = rewritten.as_ref().map_or(command, |query| &query.command);
-
-    // Note the moment before the write, for the check of a duplicate-key error.
     tx.write_mark = link.resource.undecided.mark();
     if link.state.autocommits() {
         run.in_autocommit(link, tx, sent, hold, rerun).await
     } else {
         run.in_transaction(link, tx, sent, hold, rerun).await
     }
+}
+
+/// What the statement and its routines may do. It fails if the stored code cannot be looked up.
+async fn behavior_of(
+    link: &mut Link,
+    tx: &Transaction,
+    statement: &Statement,
+    reach: &Reach,
+    predicted: Option<&Settings>,
+) -> Result<Behavior, ClientError> {
+    // Without settings, the result is the behavior of an unknown statement. One whose reach is unknown gets that too.
+    let current = link.settings.current().cloned();
+    let settings = predicted.or(current.as_deref()).filter(|_| *reach != Reach::Everything);
+    let arguments = link.params_of(&statement.command).unwrap_or_default();
+
+    // `tx.miss_check` is the pending check for rows that were hidden from the statement's own condition. If it is set, the
+    // statement's plan has already waited for those rows. Otherwise that condition counts as a search too.
+    let own_searches = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
+    let behavior = Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_searches)).await;
+    behavior.map_err(|error| ClientError::backend(&error))
+}
+
+/// Whether the lock check must come before the reply, because the client may act on the rows that the statement has taken.
+async fn is_checked_at_once(link: &Link, statement: &Statement, behavior: &Behavior) -> bool {
+    let client_may_act_on_rows =
+        behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await;
+
+    // Such a check needs a buffered reply. LOAD DATA requests a file midway, so its reply cannot be buffered.
+    client_may_act_on_rows && !may_load(statement.plan().text())
 }
 
 /// Whether a statement of unknown reach must wait for the undecided rows of all tables. A load does not: under steady rollbacks
@@ -287,8 +277,59 @@ impl Run<'_> {
         self.predicted.is_some() && link.settings.current().is_none()
     }
 
-    /// What the statement has written, given the last packet of its reply.
-    async fn entries(&self, link: &Link, tx: &Transaction, end: &[u8]) -> Vec<WriteEntry> {
+    /// Waits for the undecided rows that the statement's searches may choose. Returns the entries by which those searches are
+    /// checked after the run. `None`: the wait has failed, and the client has its error.
+    async fn await_searched_rows(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+    ) -> Result<Option<Vec<WriteEntry>>, End> {
+        let Behavior { searches, literals, .. } = &self.behavior;
+        let mut searched = Vec::new();
+        if !searches.is_empty()
+            && (self.reach != Reach::Everything || may_search_anywhere(self.statement.plan()))
+        {
+            let reserved = Box::pin(reserve_for_routines(link, tx, searches, literals, &self.reach)).await?;
+            let Some(of_routines) = reserved else { return Ok(None) };
+            searched = of_routines;
+        }
+
+        // The plan may have waited for the rows of the statement's own condition already, and has left their check.
+        if let Some((check, literals)) = tx.miss_check.take() {
+            searched.push(WriteEntry::Searched(Box::new(check), literals));
+        }
+        Ok(Some(searched))
+    }
+
+    /// The write with a condition that leaves out the `skipped` rows. `None` if it stays as it is. Only a single write that
+    /// changes all rows that it locks is rewritten.
+    async fn without_skipped_rows(
+        &self,
+        link: &mut Link,
+        skipped: &Skipped,
+        treat: Treat,
+    ) -> Result<Option<Statement>, End> {
+        if treat != Treat::AsOneWrite || !self.behavior.writes_what_it_locks || skipped.is_empty() {
+            return Ok(None);
+        }
+
+        // A client that uses `session_track_transaction_info` would notice the query below.
+        if link.state.is_tracked() {
+            return Ok(None);
+        }
+
+        // The rewrite must not rest on predicted settings, so this fetches the real ones unless they are known.
+        let settings = link.settings().await?;
+        let input = WriteInput::new(link, self.statement, settings);
+        Ok(skipped.exclude(link, &self.statement.command, &input))
+    }
+
+    /// What the statement has written.
+    ///
+    /// `reply_payload` matters only if the whole reply is one OK packet, whose counts may show that no row was left unchanged or
+    /// skipped. So the reply's first payload serves as well as its last. With any other payload, or an empty one for a reply that
+    /// was not buffered, the entries cover all that the statement may have done.
+    async fn entries(&self, link: &Link, tx: &Transaction, reply_payload: &[u8]) -> Vec<WriteEntry> {
         // If the prediction was wrong, the reach is computed again under the real settings, and the statement may have done
         // anything there.
         if let Some(predicted) = self.predicted
@@ -300,9 +341,9 @@ impl Run<'_> {
         // The keys are unknown, so the entry names the tables. Its `trace` says whether the check counts only the rows that the
         // transaction has changed, or also those that it has locked. If the statement may have skipped a duplicate, the unique
         // values that were reserved for it (`expected`) are checked too.
-        let mut entries = vec![WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))];
+        let mut entries = vec![WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(reply_payload))];
         entries.extend_from_slice(&self.searched);
-        if self.behavior.may_have_skipped(end) {
+        if self.behavior.may_have_skipped(reply_payload) {
             entries.extend(
                 Box::pin(entries_for_skipped(&link.mysql, &self.reach, tx.reservations.expected())).await,
             );
@@ -329,12 +370,14 @@ impl Run<'_> {
             || self.behavior.counts_duplicates;
         let reads_settings = self.reads_settings(link);
         if buffers {
-            link.client.hold_up_to(BUFFER_LIMIT);
+            link.client.buffer_up_to(BUFFER_LIMIT);
         }
         let (run, _) =
             Hold::run_while_held(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
         let buffered = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         run?;
+
+        // This is empty if the reply was not buffered, or has overflowed.
         let first_payload =
             buffered.as_ref().ok().and_then(|buffered| buffered.get(HEADER..)).unwrap_or_default();
         // The statement gets entries even if it has failed, because a procedure may have written before the error.
@@ -404,7 +447,7 @@ impl Run<'_> {
         // cannot be buffered.
         let buffers = (may_be_multi_statement || self.is_checked_at_once) && !may_load(plan.text());
         if buffers {
-            link.client.hold_up_to(if may_be_multi_statement { usize::MAX } else { BUFFER_LIMIT });
+            link.client.buffer_up_to(if may_be_multi_statement { usize::MAX } else { BUFFER_LIMIT });
         }
         let (run, _) = Hold::run_while_held(hold, run_in_transaction(link, sent, reads_settings)).await;
         let buffered = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
@@ -465,14 +508,20 @@ async fn run_under_table_locks(
     link: &mut Link,
     tx: &mut Transaction,
     reach: &Reach,
-    command: &Command,
+    statement: &Statement,
 ) -> Result<(), End> {
+    // A multi-statement may release the table locks.
+    let plan = statement.plan();
+    if plan.may_be_multi_statement() && (plan.says(b"UNLOCK") || plan.says(b"BEGIN") || plan.says(b"START")) {
+        link.state.tables_unlocked();
+    }
+
     let mut wanted = LockRequest::default();
     wanted.reach(reach);
     if let Err(failure) = link.await_free(None, wanted).await {
         return tx.fail_local(link, &failure).await;
     }
-    tx.relay(link, command).await.map(drop)
+    tx.relay(link, &statement.command).await.map(drop)
 }
 
 /// Whether the statement may be a LOAD statement. A version comment's number may directly precede the word.

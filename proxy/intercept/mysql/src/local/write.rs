@@ -205,7 +205,7 @@ async fn finish_local(
         return link.send_reply(&payload).await.map(|()| Attempt::Answered);
     }
 
-    // Any other write is checked now, while a conflict can still be solved by running it again.
+    // Any other write is checked now, while a conflict can still be solved by running it again. In autocommit, the commit follows.
     let mut pending = match diagnostics {
         Some(diagnostics) => PendingDiagnostics::Known(diagnostics),
         None => PendingDiagnostics::of(ok.affected.cast_signed(), ok.warnings > 0),

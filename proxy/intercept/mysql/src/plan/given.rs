@@ -165,6 +165,85 @@ struct Column {
     has_unproved_default: bool,
 }
 
+/// What the INSERT's rows are searched by. Its constructors get `plan_column`, which plans the column with a given index, or says
+/// why its values cannot be known in advance.
+#[derive(Default)]
+struct Search {
+    /// The unique keys whose columns can all be evaluated.
+    keys: Vec<Key>,
+    /// The columns to evaluate, by their indexes.
+    columns: BTreeMap<usize, Column>,
+}
+
+impl Search {
+    /// For a table without a primary key: each column by which rows can be searched. One that cannot be evaluated is left out,
+    /// which only widens the search.
+    fn by_columns(table: &Table, plan_column: impl Fn(usize, Pinning) -> Result<Column, String>) -> Self {
+        let mut search = Self::default();
+        for column in 0..table.columns.len() {
+            let is_searchable = Scope::can_use(table, column) && table.auto_increment != Some(column);
+            if is_searchable && let Ok(planned) = plan_column(column, Pinning::Forbidden) {
+                search.columns.insert(column, planned);
+            }
+        }
+        search
+    }
+
+    /// For a table with a primary key: the columns of each unique key, including the `computed_keys`.
+    ///
+    /// A key that cannot be evaluated is an error if the INSERT overwrites, or if nothing else finds its rows. Otherwise it is
+    /// left out. The other keys then miss a row that has NULL in them, but the count of rows shows that later.
+    fn by_keys(
+        table: &Table,
+        computed_keys: &[Key],
+        overwrites: bool,
+        omitted_auto_increment: Option<usize>,
+        plan_column: impl Fn(usize, Pinning) -> Result<Column, String>,
+    ) -> Result<Self, String> {
+        let gets_new_numbers = omitted_auto_increment.is_some();
+        let mut search = Self::default();
+        let mut first_refusal = None;
+        for key in [&table.key].into_iter().chain(&table.uniques).chain(computed_keys) {
+            // A key with a new number cannot conflict.
+            if key.parts.iter().any(|part| Some(part.column) == omitted_auto_increment) {
+                continue;
+            }
+
+            // Values are pinned only for a key that is needed: any key if it overwrites, and otherwise the primary key.
+            let is_needed = overwrites || (*key == table.key && !gets_new_numbers);
+            let pinning = if is_needed { Pinning::Allowed } else { Pinning::Forbidden };
+            let parts = key.parts.iter().map(|part| Ok((part.column, plan_column(part.column, pinning)?)));
+            match parts.collect::<Result<Vec<_>, String>>() {
+                Ok(parts) => {
+                    search.columns.extend(parts);
+                    search.keys.push(key.clone());
+                }
+                Err(why) => first_refusal = first_refusal.or(Some(why)),
+            }
+        }
+
+        let nothing_finds_rows = search.keys.is_empty() && !gets_new_numbers;
+        match first_refusal {
+            Some(why) if overwrites || nothing_finds_rows => Err(why),
+            Some(_) | None => Ok(search),
+        }
+    }
+}
+
+/// Plans all columns of a table, so that the evaluated values can be the images of the new rows. `None` if a column cannot be
+/// evaluated, or if no value could prove what it stores. The rows are then read from the table instead.
+fn plan_whole_rows(
+    table: &Table,
+    plan_column: impl Fn(usize, Pinning) -> Result<Column, String>,
+) -> Option<BTreeMap<usize, Column>> {
+    let provable = |column: usize| {
+        let planned = plan_column(column, Pinning::Allowed).ok()?;
+        let is_provable = proof::is_provable(table, column) && !planned.has_unproved_default;
+        is_provable.then_some((column, planned))
+    };
+    (0..table.columns.len()).map(provable).collect()
+}
+
 impl<C: Catalog> Planner<'_, C> {
     /// Plans an INSERT that may conflict, or whose keys are not all literals or parameters. `effect` is what it may do to a row
     /// that conflicts, and `level` is the transaction's isolation level.
@@ -283,77 +362,35 @@ impl<C: Catalog> Planner<'_, C> {
         let plan_column = |column: usize, pinning: Pinning| {
             self.plan_column(table, text, &rows, column, position_in_list(column), pinning)
         };
-        let mut keys = Vec::new();
-        let mut columns = BTreeMap::new();
-
-        // If the INSERT omits the AUTO_INCREMENT column, every row gets a new number, and can be found by it.
-        let omitted_auto_increment =
-            table.auto_increment.filter(|column| position_in_list(*column).is_none());
-        let gets_new_numbers = omitted_auto_increment.is_some();
 
         // A table without any key (`takes_any_row`) gives no way to find a row. So an INSERT of mere values into it has all its
         // columns evaluated, if their values can prove the rows' images.
         let only_adds_values = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
-        if only_adds_values && table.takes_any_row() {
-            let provable = |column: usize| {
-                // If a column cannot be evaluated, this way fails, and the rows are read from the table instead.
-                let planned = plan_column(column, Pinning::Allowed).ok()?;
-                let is_provable = proof::is_provable(table, column) && !planned.has_unproved_default;
-                is_provable.then_some((column, planned))
-            };
-            let all_columns: Option<BTreeMap<_, _>> = (0..table.columns.len()).map(provable).collect();
-            if let Some(mut all_columns) = all_columns {
-                let mut to_prove = Vec::new();
-                for (column, planned) in &mut all_columns {
-                    to_prove.extend(planned.given.drain(..).map(|sql| (*column, sql)));
-                }
-                let given = self.evaluating(table, text, names.len(), keys, all_columns).map_err(refused)?;
-                return Ok(GivenValues { has_whole_rows: true, to_prove, ..given });
+        if only_adds_values
+            && table.takes_any_row()
+            && let Some(mut columns) = plan_whole_rows(table, plan_column)
+        {
+            let mut to_prove = Vec::new();
+            for (column, planned) in &mut columns {
+                to_prove.extend(planned.given.drain(..).map(|sql| (*column, sql)));
             }
+            let given = self.evaluating(table, text, names.len(), Vec::new(), columns).map_err(refused)?;
+            return Ok(GivenValues { has_whole_rows: true, to_prove, ..given });
         }
 
+        // If the INSERT omits the AUTO_INCREMENT column, every row gets a new number, and can be found by it.
+        let omitted_auto_increment =
+            table.auto_increment.filter(|column| position_in_list(*column).is_none());
         let computed = if overwrites { Vec::from_iter(table.computed_uniques()) } else { Vec::new() };
-        if table.is_keyless() {
-            // Without a primary key, evaluate each column by which rows can be searched. One that fails only widens the search.
-            for column in 0..table.columns.len() {
-                let is_searchable = Scope::can_use(table, column) && table.auto_increment != Some(column);
-                if is_searchable && let Ok(planned) = plan_column(column, Pinning::Forbidden) {
-                    columns.insert(column, planned);
-                }
-            }
-        } else if !gets_new_numbers || write.is_upsert() {
-            // Evaluate the columns of each unique key. That is needless if all rows get new numbers and none may conflict.
-            // `is_upsert` includes INSERT IGNORE.
-            let mut refusal = None;
-            for key in [&table.key].into_iter().chain(&table.uniques).chain(&computed) {
-                // A key with a new number cannot conflict.
-                if key.parts.iter().any(|part| Some(part.column) == omitted_auto_increment) {
-                    continue;
-                }
-
-                // Values are pinned only for a key that is needed: any key if it overwrites, and otherwise the primary key.
-                let is_needed = overwrites || (*key == table.key && !gets_new_numbers);
-                let pinning = if is_needed { Pinning::Allowed } else { Pinning::Forbidden };
-                let parts =
-                    key.parts.iter().map(|part| Ok((part.column, plan_column(part.column, pinning)?)));
-                match parts.collect::<Result<Vec<_>, String>>() {
-                    Ok(parts) => {
-                        columns.extend(parts);
-                        keys.push(key.clone());
-                    }
-                    Err(why) => refusal = refusal.or(Some(why)),
-                }
-            }
-
-            // A key that cannot be evaluated is fatal if the INSERT overwrites, or if nothing else finds its rows. Another key
-            // finds the new rows only if none of its values is NULL, which the count of rows shows later.
-            let nothing_finds_rows = keys.is_empty() && !gets_new_numbers;
-            if let Some(why) = refusal
-                && (overwrites || nothing_finds_rows)
-            {
-                return Err(refused(why));
-            }
-        }
+        let Search { keys, columns } = if table.is_keyless() {
+            Search::by_columns(table, plan_column)
+        } else if omitted_auto_increment.is_some() && !write.is_upsert() {
+            // No row may be overwritten or skipped, so the new numbers find them all. `is_upsert` includes INSERT IGNORE.
+            Search::default()
+        } else {
+            Search::by_keys(table, &computed, overwrites, omitted_auto_increment, plan_column)
+                .map_err(refused)?
+        };
         let given = self.evaluating(table, text, names.len(), keys, columns).map_err(refused)?;
         Ok(GivenValues { computed_keys: computed.iter().map(|key| key.name.to_string()).collect(), ..given })
     }
@@ -380,8 +417,8 @@ impl<C: Catalog> Planner<'_, C> {
             Some(query) => {
                 let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);
 
-                // The worse kinds may advance a sequence (`Once`), or change the session or depend on the statement's progress
-                // (`Impossible`).
+                // The query must bear a run in advance. The two kinds above `Volatile` do not: `Once` may advance a sequence, and
+                // `Impossible` may change the session or depend on the statement's progress.
                 if evaluation(&sql, self.settings.mode, text.write) > Evaluation::Volatile {
                     return Err(
                         "the query of the INSERT has side effects, so it cannot be run in advance to learn \
@@ -433,10 +470,8 @@ impl<C: Catalog> Planner<'_, C> {
             )
         };
         let mut planned = Column { omitted: place.is_none(), ..Column::default() };
-        // Each value is usually wrapped in SQL that converts it as its column would (`stored_value`). For a bulk insert, the
-        // server would spend more time on that than on the rows, so there an integer literal that needs no rounding gets a
-        // cheaper form (`stored_integer`). A statement with at most `MAX_VALUES` rows may have a template, whose plan must serve
-        // any value.
+
+        // A statement with this many rows has no template. Its plan serves only this text, and so may rely on its literals.
         let is_bulk = rows.len() > MAX_VALUES;
 
         // An `INSERT … SELECT` counts as one row without values. Its columns come from the query.
@@ -472,6 +507,9 @@ impl<C: Catalog> Planner<'_, C> {
                 }
                 Evaluation::Volatile | Evaluation::Once | Evaluation::Impossible => return Err(unknown()),
             }
+
+            // Wrap the value in SQL that converts it as its column would. In a bulk insert, the server would spend more time on
+            // that than on the rows. So there an integer literal that needs no rounding gets a cheaper form.
             let digits = if is_bulk { probe::stored_integer(table, column, &expression) } else { None };
             let stored = digits.or_else(|| probe::stored_value(table, column, &expression));
             planned.expressions.push(stored.ok_or_else(unknown)?);

@@ -100,17 +100,23 @@ impl RunPlan {
     }
 
     /// Whether the capture relies on the plan's list of columns, so that it could miss rows after DDL has added or reordered
-    /// columns. An INSERT without a column list would have other keys. A comparison would miss a row in which only a new column
-    /// has changed, as by a REPLACE or by an assignment to a column that the plan does not know.
+    /// columns.
     pub(crate) fn assumes_columns(&self) -> bool {
         let tables = || {
             self.targets().iter().filter_map(|target| target.entry.table.as_ref().ok()).chain(self.table())
         };
         let lacks = |column: &String| tables().any(|table| table.column(column).is_none());
         let Write { verb, rows, conflict, assigned, .. } = &*self.write;
-        *verb == Verb::Insert && rows.columns.is_none()
+
+        // An INSERT without a column list would have other keys.
+        let gives_values_by_position = *verb == Verb::Insert && rows.columns.is_none();
+
+        // A comparison would miss a row in which only a new column has changed. A REPLACE may change any column, and so may an
+        // assignment to a column that the plan does not know.
+        let is_compared = !matches!(self.method, Method::Direct);
+        gives_values_by_position
             || *conflict == Conflict::Replace
-            || !matches!(self.method, Method::Direct) && assigned.iter().any(lacks)
+            || (is_compared && assigned.iter().any(lacks))
     }
 
     /// Whether an UPDATE assigns no key, unique, referenced or foreign-key column.

@@ -218,35 +218,34 @@ impl Planner<'_> {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
 
-        // `unchecked` is a name in the statement that is a stored function which may write, or that calls one, as a view can.
-        let mut unchecked = writers.writing(names, schema);
-        if unchecked.is_none() && procedures.is_empty() {
+        // `writer` is a name in the statement that is a stored function which may write, or that calls one, as a view can.
+        let refusal = |writer| {
+            let what = match writer {
+                Some(name) => format!("{name}, which is or calls a stored function and may write rows,"),
+                None => "CALL of a procedure".to_owned(),
+            };
+            NoPlan::from(Unsupported::new(what))
+        };
+        let writer = writers.writing(names, schema);
+        if writer.is_none() && procedures.is_empty() {
             return Ok(Calls::OnlyRead);
         }
+        let Some(rules) = self.routine_rules else { return Err(refusal(writer)) };
 
-        // Analyse the bodies of the routines that the statement itself calls. `routine_refusal` names one that writes or locks a
-        // table which is not excluded. A routine behind a view or in a package (`writing_indirectly`) is not analysed, so the
-        // statement is refused.
-        if let Some(rules) = self.routine_rules {
-            unchecked = writers.writing_indirectly(names, schema);
-            if unchecked.is_none() {
-                let calls = RoutineEffects {
-                    names: names.clone(),
-                    procedures: procedures.to_vec(),
-                    ..Default::default()
-                };
-                let schema = self.settings.schema.as_deref().unwrap_or_default();
-                return match self.catalog.routine_refusal(&calls, schema, &writers, rules).await? {
-                    None => Ok(Calls::MayWriteExcluded),
-                    Some(what) => Err(Unsupported::new(what).into()),
-                };
-            }
+        // Only the routines that the statement itself calls can be analysed, and not those behind a view or in a package.
+        let indirect_writer = writers.writing_indirectly(names, schema);
+        if indirect_writer.is_some() {
+            return Err(refusal(indirect_writer));
         }
-        let what = match unchecked {
-            Some(name) => format!("{name}, which is or calls a stored function and may write rows,"),
-            None => "CALL of a procedure".to_owned(),
-        };
-        Err(Unsupported::new(what).into())
+
+        // Analyse their bodies. `routine_refusal` names one that writes or locks a table which is not excluded.
+        let calls =
+            RoutineEffects { names: names.clone(), procedures: procedures.to_vec(), ..Default::default() };
+        let schema = self.settings.schema.as_deref().unwrap_or_default();
+        match self.catalog.routine_refusal(&calls, schema, &writers, rules).await? {
+            None => Ok(Calls::MayWriteExcluded),
+            Some(what) => Err(Unsupported::new(what).into()),
+        }
     }
 }
 

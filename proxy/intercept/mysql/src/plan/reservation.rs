@@ -121,10 +121,11 @@ impl<C: Catalog> Planner<'_, C> {
             let Ok((entry, Some(keys))) = self.keyed(name).await else { continue };
 
             // In a join, only the tables that the write changes count.
-            if source
-                .zip(entry.table.as_ref().ok())
-                .is_none_or(|(source, whole)| is_target(write, source, whole))
-            {
+            let is_written = match (source, &entry.table) {
+                (Some(source), Ok(whole)) => is_target(write, source, whole),
+                (None, _) | (_, Err(_)) => true,
+            };
+            if is_written {
                 tables.push((entry, keys));
                 references.push(source.map(|source| &sql[source.reference.clone()]));
             }

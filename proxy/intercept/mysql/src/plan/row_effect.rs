@@ -33,9 +33,16 @@ impl RowEffect {
             let deleted = self.deletes && key.on_delete;
             let updated = key.on_update
                 && key.columns.iter().any(|(_, own)| self.columns.contains(&own.to_lowercase()));
-            let changed = key.columns.iter().filter(|_| updated || deleted && key.sets_null);
-            let columns = changed.map(|(child, _)| child.to_lowercase()).collect();
-            (deleted || updated).then_some((key, Self { deletes: deleted && !key.sets_null, columns }))
+            if !deleted && !updated {
+                return None;
+            }
+            let changes_child = updated || (deleted && key.sets_null);
+            let columns = if changes_child {
+                key.columns.iter().map(|(child, _)| child.to_lowercase()).collect()
+            } else {
+                BTreeSet::new()
+            };
+            Some((key, Self { deletes: deleted && !key.sets_null, columns }))
         })
     }
 }

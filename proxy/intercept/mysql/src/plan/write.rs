@@ -39,7 +39,7 @@ use atone_proxy_database::{Entry, Firing};
 use atone_sql::table::Storage;
 use atone_sql::{
     Unsupported,
-    mysql::analyze::{Conflict, Selection, Verb, Write, assigned_on_conflict, assigns_itself},
+    mysql::analyze::{Conflict, Join, Selection, Verb, Write, assigned_on_conflict, assigns_itself},
     table::Table,
 };
 use atone_undo_log::images::{
@@ -133,46 +133,55 @@ impl Planner<'_> {
     }
 
     /// Refuses a write if it, or its undo, would fire a trigger whose effects cannot be protected.
-    ///
-    /// A `Firing` lists the events (INSERT, UPDATE, DELETE) that the write and its undo fire, and what the capture relies on.
     async fn refuse_triggers(&self, run: &RunPlan, resource: &Resource) -> Result<(), NoPlan> {
-        let write = &run.write;
         let joined = run.targets().iter().skip(1).map(|target| &target.entry);
         for entry in [&run.entry].into_iter().chain(joined).filter(|entry| !entry.triggers.is_empty()) {
-            // The undo of a changed key, or of a change in a table without a key, may delete the row and insert it again.
-            let may_move_rows =
-                write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
-            // An upsert or REPLACE may update or delete an existing row, besides inserting one.
-            let overwrites = write.conflict != Conflict::Keep;
-            // With `mode = "auto"`, all writes to a table are XA branches if any must be, so every event counts. An XA write is
-            // checked by table. It would wait for every captured write of that table, and fail when one is undone.
-            let may_prepare = self.scope == Scope::Global && resource.backend.mode().may_prepare();
-            let mut firing = if overwrites || may_move_rows || may_prepare {
-                Firing::of_any_write()
-            } else {
-                Firing::of(write.verb, entry)
-            };
-
-            // Conflicting rows are found by the unique values in the text, so no trigger may change those.
-            firing.relies_on_unique_values = overwrites || write.ignore;
-
-            // An INSERT gives all its keys only if it is direct and the server generates none of them.
-            let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
-            firing.may_omit_key = may_prepare || (write.verb == Verb::Insert && !gives_keys);
-            if self.scope == Scope::Local {
-                // A local write has no undo, and its keys are taken from its text.
-                firing = Firing {
-                    by_undo: Vec::new(),
-                    relies_on_unique_values: true,
-                    may_omit_key: true,
-                    ..firing
-                };
-            }
+            let firing = self.firing(run, entry, resource)?;
             if let Some(why) = self.catalog.trigger_refusal(entry, &firing, &resource.rules).await? {
                 return Err(NoPlan::Table(entry.name.clone(), why));
             }
         }
         Ok(())
+    }
+
+    /// The events (INSERT, UPDATE, DELETE) that a write and its undo fire on one table, and what the capture relies on.
+    fn firing(&self, run: &RunPlan, entry: &Entry, resource: &Resource) -> Result<Firing, NoPlan> {
+        let write = &run.write;
+
+        // The undo of a changed key, or of a change in a table without a key, may delete the row and insert it again.
+        let may_move_rows =
+            write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
+
+        // An upsert or REPLACE may update or delete an existing row, besides inserting one.
+        let overwrites = write.conflict != Conflict::Keep;
+
+        // Where XA branches are allowed, a write that is refused here runs in one. The two ways must not mix on one table: an XA
+        // write is checked by table, so it would wait for every captured write of that table, and fail when one is undone. So each
+        // write is judged as the worst one, and a trigger refuses either all writes of its table or none.
+        let may_prepare = self.scope == Scope::Global && resource.backend.mode().may_prepare();
+        let mut firing = if overwrites || may_move_rows || may_prepare {
+            Firing::of_any_write()
+        } else {
+            Firing::of(write.verb, entry)
+        };
+
+        // A local write has no undo, and its keys are taken from its text.
+        if self.scope == Scope::Local {
+            return Ok(Firing {
+                by_undo: Vec::new(),
+                relies_on_unique_values: true,
+                may_omit_key: true,
+                ..firing
+            });
+        }
+
+        // Conflicting rows are found by the unique values in the text, so no trigger may change those.
+        firing.relies_on_unique_values = overwrites || write.ignore;
+
+        // An INSERT gives all its keys only if it is direct and the server generates none of them.
+        let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
+        firing.may_omit_key = may_prepare || (write.verb == Verb::Insert && !gives_keys);
+        Ok(firing)
     }
 }
 
@@ -247,15 +256,15 @@ impl<C: Catalog> Planner<'_, C> {
             return Err(unknown_keys());
         }
 
-        // Look up the tables. A write is direct if it changes no rows but those that it names or matches in one table.
+        // Look up the tables.
         let markers = numbered_markers(write.params.len());
         let text = Text { sql, write: &write, markers: &markers, settings: self.settings };
         let targets = self.targets(&text).await?;
         let entry = targets[0].entry.clone();
         let table = protectable(&entry)?;
 
-        // A target's `effect` says whether the write deletes rows, and which columns it assigns. That decides which foreign keys
-        // cascade.
+        // A write is direct if it changes no rows but those that it names or matches in one table with a key. Which foreign keys
+        // cascade depends on the target's `effect`: whether the write deletes rows, and which columns it assigns.
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
         let is_direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
 
@@ -365,14 +374,23 @@ impl<C: Catalog> Planner<'_, C> {
     async fn targets(&self, text: &Text<'_>) -> Result<Vec<Target>, NoPlan> {
         let write = text.write;
         let deletes = write.verb == Verb::Delete || write.conflict == Conflict::Replace;
-        // A write without a join has one target.
-        let Some(join) = &write.join else {
-            let entry = self.written_entry(&write.table).await?;
-            protectable(&entry)?;
-            let columns = self.changed_columns(text);
-            return Ok(vec![Target { entry, source: None, effect: RowEffect { deletes, columns } }]);
-        };
+        if let Some(join) = &write.join {
+            return self.targets_of_join(write, join, deletes).await;
+        }
+        let entry = self.written_entry(&write.table).await?;
+        protectable(&entry)?;
+        let columns = self.changed_columns(text);
+        Ok(vec![Target { entry, source: None, effect: RowEffect { deletes, columns } }])
+    }
 
+    /// The tables of a join that the statement deletes from, or of which it assigns a column. In
+    /// `UPDATE a JOIN b ON … SET a.x = 1, y = 2`, those are `a`, and whichever table has the column `y`.
+    async fn targets_of_join(
+        &self,
+        write: &Write,
+        join: &Join,
+        deletes: bool,
+    ) -> Result<Vec<Target>, NoPlan> {
         // A join's condition runs in the image query and again in the write, so it would assign its variables twice.
         if write.assigns_variable && !write.stable {
             return Err(
@@ -380,7 +398,7 @@ impl<C: Catalog> Planner<'_, C> {
             );
         }
 
-        // In a join, a table is a target if the statement deletes from it or assigns one of its columns.
+        // An *assignment* below is an index into `write.assigned`. `has_table` says of each whether its table has been found.
         let mut targets = Vec::new();
         let mut has_table = vec![false; write.assigned.len()];
         for source in &join.sources {
@@ -394,6 +412,8 @@ impl<C: Catalog> Planner<'_, C> {
             if assignments.is_empty() && !join.deleted.iter().any(is_its_alias) {
                 continue;
             }
+
+            // A table that is not in the catalog, such as a temporary one, does no harm if the join only reads it.
             let is_certainly_target = deletes || assignments.iter().any(is_qualified);
             let entry = match self.written_entry(&source.name).await {
                 Err(NoPlan::NoTable(_)) if !is_certainly_target => continue,
@@ -538,14 +558,17 @@ impl WritePlan {
         plan.has_proven_values =
             !may_lack_century && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
 
-        // An image query that assigns user variables is never prepared.
+        // A prepared image query must be the last query before the write (`first_queries_with_image`). One that assigns user
+        // variables is followed by the SET that restores them, so it is never prepared.
         if rows.keep_variables.is_some() {
             return Ok(());
         }
 
-        // A write that may run on its captured keys would not notice if a literal chose other rows. Any other write notices that
-        // by its row count. It spends the round trip only on values that are known to differ: a short year, or a time with a
-        // zone such as `+05:45`.
+        // Unproven values are worth the round trip in two cases:
+        //
+        // * The write may run on its captured keys. It would then change the wrong rows, and its row count would not show that.
+        // * A value is known to differ from its literal: a short year, or a time with a zone such as `+05:45`. The row count would
+        //   show that, but the write would fail.
         let may_run_on_keys = !write.stable || rows.compared.is_some();
         let is_worth_round_trip = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
         let must_prove_values = !plan.has_proven_values && is_worth_round_trip;

@@ -60,13 +60,15 @@ pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met
 
 /// Releases what the last statement has not kept, and everything if the local transaction has ended.
 pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
-    // Three other things expire here. `miss_check`, the check for rows that undecided changes hide, ends with the statement. DDL
-    // waits for the transactions that have used its table, and `leave_tables` lets it go on. `table_lock` keeps global
-    // transactions out of the tables of a LOCK TABLES, and ends when they are unlocked.
+    // The check for rows that undecided changes hide ends with its statement.
     tx.miss_check = None;
+
+    // DDL waits for the transactions that have used its table, and may now go on.
     if !link.state.in_transaction() {
         tx.reservations.leave_tables();
     }
+
+    // Global transactions are kept out of the tables of a LOCK TABLES until those are unlocked.
     if !link.state.tables_locked() {
         tx.table_lock = None;
     }

@@ -165,13 +165,13 @@ impl<'a> Expected<'a> {
     /// query, so they are read only for the tables in which transactions other than `xid` have undecided rows.
     pub(crate) async fn further(&self, link: &mut Link, xid: Option<Xid>) -> Result<Locks, End> {
         let mut locks = Locks::default();
-        let Reservation { tables, rows, proposed, cascading, .. } = self.reservation;
-        let entry = &tables[0].0;
-        let resource = link.resource.clone();
+        let Reservation { tables, proposed, .. } = self.reservation;
+        let (entry, _) = &tables[0];
 
         // `proposed` is the plan for the unique values of new rows that the text does not give. The server computes them from the
         // statement's values.
-        if let Some(proposed) = proposed.as_ref().filter(|_| resource.undecided.has_holders(&entry.name, xid))
+        if let Some(proposed) =
+            proposed.as_ref().filter(|_| link.resource.undecided.has_holders(&entry.name, xid))
             && let Some(values) = proposed.rows.fill(self.values.literals())
         {
             for row in self.read_allowed(link, &values, &proposed.query(&values)).await? {
@@ -179,14 +179,30 @@ impl<'a> Expected<'a> {
             }
         }
 
+        self.add_cascaded_keys(link, xid, &mut locks).await?;
+        Ok(locks)
+    }
+
+    /// Adds the keys of the rows that the statement's cascades would reach now, in the tables that have undecided rows.
+    async fn add_cascaded_keys(
+        &self,
+        link: &mut Link,
+        xid: Option<Xid>,
+        locks: &mut Locks,
+    ) -> Result<(), End> {
+        let Reservation { tables, rows, cascading, .. } = self.reservation;
+        let (entry, _) = &tables[0];
+        let resource = link.resource.clone();
+
         // Follow each cascade that leads to a table with undecided rows (`contended`). `matching` is the query for the write's
         // own rows, and `cascade.rows` builds the query for their children from it.
-        let Some(cascading) = cascading else { return Ok(locks) };
+        let Some(cascading) = cascading else { return Ok(()) };
         let write = Cascading { table: entry, intent: rows.intent, assigned: &cascading.assigned, xid };
         let mysql = link.mysql.clone();
         let mysql = &mysql;
+
+        // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
         let child_of =
-            // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
             |key: Reference| async move { mysql.table(&key.child.0, &key.child.1).await.ok().flatten() };
         for cascade in write.contended(&resource.undecided, child_of).await {
             let Some(matching) = cascading.matching.fill(self.values.literals()) else { break };
@@ -202,7 +218,7 @@ impl<'a> Expected<'a> {
                 }
             }
         }
-        Ok(locks)
+        Ok(())
     }
 
     /// Runs `query`, which the proxy has built around the client's SQL in `part`, if the client may run `part` itself. If it may

@@ -11,7 +11,7 @@
 
 use super::wait::{KeyWait, WaitError, fail_wait, may_reserve};
 use crate::{
-    link::{End, Link},
+    link::{End, Link, Stop},
     transaction::{Transaction, WriteEntry},
 };
 use crate::{plan::Literals, service_reads::limit_to_readable};
@@ -41,6 +41,32 @@ pub(crate) async fn reserve_for_routines(
         return Ok(Some(Vec::new()));
     }
     let begun = Instant::now();
+    let uses = match searched_rows(link, searches, reach).await {
+        Ok(uses) => uses,
+        Err(stop) => return link.stop(stop).await.map(|()| None),
+    };
+
+    // Wait for the rows that are hidden now. `check` is what later finds the rows that the searches have missed. It is restarted
+    // after the wait, so that an undo which has ended the wait does not fail the statement. `None` says that there is no xid.
+    let resource = link.resource.clone();
+    let mut check = MissCheck::of_conditions(uses, None);
+    let locks = check.hidden_now(&resource.undecided, literals).await;
+    if !locks.is_empty() {
+        // A request normally skips the keys that the transaction has reserved already. But a reservation is only a place in a
+        // queue, and a cascade or trigger of another transaction may have hidden the row in spite of it. So those keys are
+        // requested again, which waits for their global locks.
+        tx.reservations.request_again(&locks);
+        match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
+            Ok(_) => check.restart(&resource.undecided, literals).await,
+            Err(WaitError::End(end)) => return Err(end),
+            Err(error) => return fail_wait(link, tx, error).await.map(|()| None),
+        }
+    }
+    Ok(Some(vec![WriteEntry::Searched(Box::new(check), literals.clone())]))
+}
+
+/// The rows that the `searches` may choose in the tables of `reach`.
+async fn searched_rows(link: &mut Link, searches: &Searches, reach: &Reach) -> Result<TableUses, Stop> {
     let mut uses = TableUses::default();
     let mut tables = Vec::new();
     match reach {
@@ -79,7 +105,7 @@ pub(crate) async fn reserve_for_routines(
                 continue;
             }
             // No later check would notice a row that this search misses.
-            Err(error) => return link.fail(&ClientError::backend(&error)).await.map(|()| None),
+            Err(error) => return Err(ClientError::backend(&error).into()),
         };
         for search in searches {
             // `entry.table` is an error if the table's rows cannot be captured. No branch with an undo record may write such a
@@ -91,30 +117,13 @@ pub(crate) async fn reserve_for_routines(
 
             // The statement waits only if an undecided row meets the condition. So with `WHERE salary > 5000`, a client could
             // learn from the delay about a column that it may not read. `limit_to_readable` drops such a condition, so that every
-            // row counts. That costs a query, and matters only while the table has undecided rows. The `None` here and below says
-            // that the statement has no xid.
+            // row counts. That costs a query, and matters only while the table has undecided rows. The `None` says that the
+            // statement has no xid.
             if link.resource.undecided.has_holders(&entry.name, None) {
                 limit_to_readable(link, &mut rows).await?;
             }
             uses.add_search(rows, search.row_use);
         }
     }
-
-    // Wait for the rows that are hidden now. `check` is what later finds the rows that the searches have missed. It is restarted
-    // after the wait, so that an undo which has ended the wait does not fail the statement.
-    let resource = link.resource.clone();
-    let mut check = MissCheck::of_conditions(uses, None);
-    let locks = check.hidden_now(&resource.undecided, literals).await;
-    if !locks.is_empty() {
-        // A request normally skips the keys that the transaction has reserved already. But a reservation is only a place in a
-        // queue, and a cascade or trigger of another transaction may have hidden the row in spite of it. So those keys are
-        // requested again, which waits for their global locks.
-        tx.reservations.request_again(&locks);
-        match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
-            Ok(_) => check.restart(&resource.undecided, literals).await,
-            Err(WaitError::End(end)) => return Err(end),
-            Err(error) => return fail_wait(link, tx, error).await.map(|()| None),
-        }
-    }
-    Ok(Some(vec![WriteEntry::Searched(Box::new(check), literals.clone())]))
+    Ok(uses)
 }

@@ -92,14 +92,16 @@ pub(crate) async fn reserve_expected(
     let Reservation { tables, rows, .. } = expected.reservation;
     let given_rows = expected.given_rows();
 
-    // `is_complete` says that the given keys name all rows that the statement can lock. A lock wait of zero counts as NOWAIT.
+    // `gives_all_keys` says that the statement's values name all rows that it can lock.
     let (_, first_table) = &tables[0];
-    let is_complete = rows.is_complete(first_table, &given_rows);
-    let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
+    let gives_all_keys = rows.is_complete(first_table, &given_rows);
+
+    // A lock wait of zero counts as NOWAIT.
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
 
     // Tables in `exclude_tables` have no global locks. Under settings that the proxy does not support, such as `sql_mode =
     // ORACLE`, it may misread the statement.
+    let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     if is_excluded || expected.settings.unreadable.is_some() {
         return Ok(Reserved::AtOnce);
     }
@@ -113,7 +115,7 @@ pub(crate) async fn reserve_expected(
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
     // Some keys need a query to the server. If that has failed, `names_rows` is false, and the rows are found as if the statement
     // gave no key.
-    let is_complete = is_complete && (names_rows || rows.intent == Intent::Insert);
+    let is_complete = gives_all_keys && (names_rows || rows.intent == Intent::Insert);
 
     // The further keys are unique values that only the server can compute, and the rows that cascades would reach.
     let mut further = Locks::default();
@@ -163,22 +165,12 @@ impl Waiting<'_> {
         let xid = self.tx.xid();
         let is_insert = rows.intent == Intent::Insert;
 
-        // If it gives all its keys, one request suffices, and with NOWAIT none is sent. The exception is an exclusive lock on a
-        // row with counters: `RowWait` first looks whether that row matches. If it does not, the statement need not wait for the
-        // row's counter updates.
+        // A statement that gives all its keys need not look for its rows. But it does look if it wants an exclusive lock on a row
+        // with counters. Such a row may have many undecided updates, and if it does not match, the statement is spared that wait.
         let may_spare_counter =
             mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given);
         if is_complete && (is_nowait || !may_spare_counter) {
-            // After an UPDATE, DELETE or locking read, the named rows are checked, since it may have missed them. The wait is
-            // `Visible` because it is for rows that the statement will lock, and not for hidden ones.
-            let (_, table) = &reservation.tables[0];
-            let keys = if is_insert { None } else { Some(named_rows(&given, table)) };
-            if !is_nowait {
-                let mut locks = mode.applied_to(given);
-                locks.extend(further);
-                self.reserve(locks, Wait::Visible).await?;
-            }
-            return Ok(keys.map(|keys| MissCheck::of_named_rows(&self.link.resource.undecided, xid, keys)));
+            return self.reserve_given(given, further, mode).await;
         }
 
         // An INSERT with NOWAIT needs nothing: it reserves no keys, and no row can be hidden from it.
@@ -209,6 +201,30 @@ impl Waiting<'_> {
             is_nowait,
         };
         boxed(|| wait.run(self)).await
+    }
+
+    /// Like [`Self::run`], for a statement that gives all its keys. That takes one request, or none with NOWAIT.
+    async fn reserve_given(
+        &mut self,
+        given: Locks,
+        further: &Locks,
+        mode: LockMode,
+    ) -> Result<Option<MissCheck>, WaitError> {
+        let reservation = self.expected.reservation;
+        let xid = self.tx.xid();
+
+        // An UPDATE, DELETE or locking read may still miss one of the rows that it names, so those are checked after it.
+        let (_, table) = &reservation.tables[0];
+        let is_insert = reservation.rows.intent == Intent::Insert;
+        let keys = if is_insert { None } else { Some(named_rows(&given, table)) };
+
+        // The wait is `Visible` because it is for rows that the statement will lock, and not for hidden ones.
+        if !self.expected.is_nowait {
+            let mut locks = mode.applied_to(given);
+            locks.extend(further);
+            self.reserve(locks, Wait::Visible).await?;
+        }
+        Ok(keys.map(|keys| MissCheck::of_named_rows(&self.link.resource.undecided, xid, keys)))
     }
 }
 

@@ -170,18 +170,21 @@ pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option
     }
     let Some(settings @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
 
-    // The columns are `@atone_lock_wait_ms`, `innodb_lock_wait_timeout` and the statement timeout. A value beyond the longest
-    // lock wait is no limit. The session waits for the shorter of the first two, or less if the statement's own text says so
-    // (`limit_lock_wait`).
-    let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
-    let are_real =
+    let are_real_tables =
         results.iter().all(|shown| shown.text(1).is_some_and(|text| text.starts_with("CREATE TABLE")));
-    Ok(are_real.then(|| Timeouts {
-        lock_wait: link.limit_lock_wait(
-            setting(0).unwrap_or(link.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX)),
-        ),
-        statement: setting(2).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX),
-    }))
+    if !are_real_tables {
+        return Ok(None);
+    }
+
+    // A value beyond the longest lock wait counts as not set.
+    let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
+    let atone_lock_wait = setting(0).unwrap_or(link.resource.lock_wait);
+    let innodb_lock_wait = setting(1).unwrap_or(Duration::MAX);
+    let statement = setting(2).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
+
+    // The statement's own text may shorten the wait further.
+    let lock_wait = link.limit_lock_wait(atone_lock_wait.min(innodb_lock_wait));
+    Ok(Some(Timeouts { lock_wait, statement }))
 }
 
 /// Tells the client why its statement does not run. As in InnoDB, a deadlock fails the whole transaction, and a timeout does not.
@@ -252,11 +255,13 @@ pub(crate) async fn await_ddl(
     // `mentioned_in` has matched only the names. A name without its schema must be in the default one.
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
 
-    // The transaction is ahead of the DDL if it began before the table was closed, and may use the table already. That use is
-    // uncertain if it has neither written nor entered the table. A write then first takes the table's metadata lock by a *probe*,
-    // a query without rows. `FENCE` stands for the whole database, which has no such lock.
+    // The transaction is ahead of the DDL if it began before the table was closed, and may use the table already.
     let is_ahead =
         |one: &Mentioned| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table);
+
+    // That is only a guess unless it has written the table, or has *entered* it, which is to keep its fence key. If the guess is
+    // wrong, the server runs the DDL first, and the write would be planned for the old definition. So a write first takes the
+    // table's metadata lock by a *probe*, a query without rows. `FENCE` stands for the whole database, which has no such lock.
     let is_uncertain = |one: &&Mentioned| {
         writes
             && one.table != FENCE
@@ -269,8 +274,8 @@ pub(crate) async fn await_ddl(
         format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(name))
     }));
 
-    // Wait at the fence keys of the tables on which the transaction is not ahead. To *enter* a table is to keep its fence key
-    // until the local transaction ends, so that later statements do not wait again.
+    // Wait at the fence keys of the tables on which the transaction is not ahead. It keeps them until the local transaction ends,
+    // so that later statements do not wait again.
     let keys = keys_to_await(tables, xid, is_ahead, &mut tx.reservations);
     // A refusal means that the transaction has ended, which the statement finds out itself.
     Box::pin(await_keys_of(link, tx, Some(xid), keys.clone(), Instant::now())).await?;

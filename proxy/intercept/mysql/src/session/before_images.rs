@@ -77,22 +77,22 @@ pub(super) fn may_use_images(
     snapshot: Snapshot,
 ) -> Result<(), NoImages> {
     let plan = statement.plan();
-    // The snapshot must be known, and the session must allow queries of the proxy. Each table must stand in the read's own text,
-    // and not behind a view or a function, so that it can be replaced there. Finally, a second run must be harmless: it must not
-    // change the session or a sequence, or open a cursor.
     if matches!(snapshot, Snapshot::Locking | Snapshot::Unknown) {
         Err(NoImages(
             "its transaction is SERIALIZABLE, or has a level or a snapshot that the proxy does not know",
         ))
     } else if link.state.tables_locked() || link.state.is_tracked() {
+        // The proxy's own statements would release the table locks, or show in the tracked state.
         Err(NoImages("it has table locks or tracks its transaction's state"))
     } else if !reading.rows.rows.are_all_named() || reading.calls {
+        // A table can be replaced only where it stands in the read's own text, and not behind a view or a function.
         Err(NoImages::OTHER_TABLES)
     } else if !plan.is_plain_read_on(link.mysql.is_mariadb())
         || !reading.repeats
         || statement.command.opens_cursor()
         || plan.has_lasting_effect()
     {
+        // A second run must be harmless: it must not change the session or a sequence, or open a cursor.
         Err(NoImages::FORM)
     } else {
         Ok(())
@@ -385,21 +385,24 @@ impl ImageRead<'_> {
         let (relayed, mut end) = ran?;
         let mut filter = filter.ok_or(End::Done)?;
 
-        // The server's error is not passed on, because it may quote an image. The exception is a statement that the client has
-        // cancelled or given a timeout. Otherwise, if the client has no rows yet (`next_sequence` is `None`), the caller can
-        // still answer in another way. If it has some, an error of the proxy ends them, which says that this transaction cannot
-        // read the rows again.
-        let is_stopped = relayed.outcome.error.is_some_and(|code| STOPPED.contains(&code));
+        // `frames` is `None` if the server has failed the read, or if its reply cannot be converted.
         let frames = match held {
             Ok(mut held) if !relayed.failed() => filter.convert(&mut held),
             Ok(_) | Err(_) => None,
         };
         if frames.is_none() {
+            // The server's error may quote an image, so it is passed on only if it reports a cancellation or a timeout.
+            let is_stopped = relayed.outcome.error.is_some_and(|code| STOPPED.contains(&code));
             if !is_stopped {
                 let why = if relayed.failed() { NoImages::REJECTED } else { NoImages::FORM };
-                if filter.next_sequence.is_none() {
+
+                // If the client has no rows yet, the caller can still answer in another way.
+                let has_sent_rows = filter.next_sequence.is_some();
+                if !has_sent_rows {
                     return Err(why.into());
                 }
+
+                // Otherwise an error of the proxy ends the rows. It says that this transaction cannot read them again.
                 let failure = ClientError::undone(SETTING, false).because(&why.explanation());
                 end.payload = link.error_payload(&failure).into();
             }

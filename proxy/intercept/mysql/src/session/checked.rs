@@ -92,7 +92,7 @@ impl Session {
         if autocommit {
             self.link.client.hold_committed_up_to(BUFFER_LIMIT);
         } else {
-            self.link.client.hold_up_to(BUFFER_LIMIT);
+            self.link.client.buffer_up_to(BUFFER_LIMIT);
         }
         let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
         let Self { link, tx, .. } = self;
@@ -110,28 +110,25 @@ impl Session {
             }
         };
 
-        // A write that autocommits has had its sources checked by its commit. A CALL may have ended without such a commit, and
-        // then they are still unchecked. A reply that starts with an error needs no check.
-        //
-        // `verdict` is the result of the check that is made here, and is `Passed` if none is needed. `tx.sources` has the result
-        // of the last check, wherever it was made. So if an autocommit write has failed the check at its commit, `held` has that
-        // error, `verdict` is `Passed`, and `tx.sources` is `Undone` if the cause was an undo.
+        // Check the sources, unless the reply is an error or the write's commit has checked them. An autocommit write always has
+        // such a commit. A CALL may have ended without one, and its sources are then still `Unchecked`.
         let has_failed = held.get(packet::HEADER) == Some(&0xff);
         let was_checked_by_commit = autocommit
             && (statement.plan().is_write() || !matches!(tx.sources, Some(Sources::Unchecked(..))));
-        let is_checked = has_failed || was_checked_by_commit;
-        let verdict = if is_checked { Check::Passed } else { check_sources(link, tx).await? };
+        let needs_check = !has_failed && !was_checked_by_commit;
+        let check = if needs_check { check_sources(link, tx).await? } else { Check::Passed };
 
         // `restart` has the statements that begin the client's transaction again. They cannot restore an XA transaction.
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
 
-        // After an undo the write runs again if it can. Otherwise the client gets the error of `verdict`, or else the reply in
-        // `held`, which may be an error too.
+        // After an undo the write runs again if it can. Both the check above and that of the commit leave `Undone` in
+        // `tx.sources` if they have met one.
         let was_undone = matches!(tx.sources.take(), Some(Sources::Undone));
         let can_begin_anew = autocommit || restart.is_some();
         let runs_again = was_undone && can_begin_anew && reading.repeats && rerun.spend();
         if !runs_again {
-            return match verdict {
+            return match check {
+                // If the commit's check has failed, `held` has its error.
                 Check::Passed => {
                     link.client.write(&held).await.map(|()| Attempt::Answered).map_err(End::from)
                 }
@@ -166,7 +163,7 @@ impl Session {
         statement: &Statement,
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
-        self.link.client.hold_up_to(usize::MAX);
+        self.link.client.buffer_up_to(usize::MAX);
         let attempt = self.run_once(route, statement, rerun).await;
         let Self { link, tx, .. } = self;
         let held = link.client.release_whole();

@@ -102,6 +102,17 @@ impl Reply {
     }
 }
 
+/// A run whose reply has not passed the check yet.
+struct PendingRun {
+    reply: Reply,
+    /// The period in which the run has taken its snapshot.
+    window: Window,
+    /// The read may have seen a change that an earlier read of its transaction has hidden.
+    meets_hidden: bool,
+    /// The run was allowed to stream a long reply.
+    may_stream: bool,
+}
+
 impl CheckedRead {
     /// Prepares the check of a read. `may_have_written` says that its transaction may have writes that `tx` has not recorded.
     pub(crate) fn of(link: &Link, tx: &Transaction, reading: Reading, may_have_written: bool) -> Self {
@@ -163,8 +174,6 @@ impl Session {
         statement: &Statement,
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
-        let autocommit = read.snapshot == Snapshot::Autocommit;
-
         // The server gets the client's own statement, `sent`. The checks work on `statement`, which has its views expanded.
         let expanded =
             if let Views::Expanded(expanded) = &read.views { Some(expanded.clone()) } else { None };
@@ -175,6 +184,7 @@ impl Session {
         // A read that cannot be repeated, or would lock rows that an undo needs, also waits for the writers before it runs.
         if reading.waits_first {
             if let ReadVerdict::Failed(error) = Box::pin(self.await_sources(reading, sent)).await? {
+                let autocommit = read.snapshot == Snapshot::Autocommit;
                 return self.fail_checked(reading.failure(&error), autocommit).await;
             }
 
@@ -233,21 +243,54 @@ impl Session {
             Some(why) => Err(why),
             None => may_use_images(link, reading, statement, read.snapshot),
         };
-        let Err(no_images) = images else {
-            // It waits only briefly, since before images can answer it.
-            if !meets_hidden {
-                // An undo may need the session's row locks. So a session that has some stops waiting once a rollback is decided.
-                let locks = RowLocks::held_if(read.holds_rows);
-                match reading.rows.await_writers_briefly(link, reading.xid, window, locks).await? {
-                    ReadVerdict::Stands if reply.held.is_ok() => return self.pass(read, reply).await,
-                    ReadVerdict::Stands | ReadVerdict::Undone(_) => {}
-                    ReadVerdict::Failed(error) => {
-                        return self.fail_checked(reading.failure(&error), autocommit).await;
-                    }
+        let run = PendingRun { reply, window, meets_hidden, may_stream };
+        match images {
+            Ok(()) => self.wait_briefly_or_use_images(read, statement, run, rerun).await,
+            Err(no_images) => self.finish_without_images(read, statement, run, no_images, rerun).await,
+        }
+    }
+
+    /// Finishes a run of a read that before images can answer. Its own reply passes if its writers commit within a short wait.
+    async fn wait_briefly_or_use_images(
+        &mut self,
+        read: &mut CheckedRead,
+        statement: &Statement,
+        run: PendingRun,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let PendingRun { reply, window, meets_hidden, .. } = run;
+        let reading = &read.reading;
+        let autocommit = read.snapshot == Snapshot::Autocommit;
+
+        // A hidden change must stay hidden even if it commits, so no wait would let the reply pass.
+        if !meets_hidden {
+            // An undo may need the session's row locks. So a session that has some stops waiting once a rollback is decided.
+            let locks = RowLocks::held_if(read.holds_rows);
+            match reading.rows.await_writers_briefly(&mut self.link, reading.xid, window, locks).await? {
+                ReadVerdict::Stands if reply.held.is_ok() => return self.pass(read, reply).await,
+                ReadVerdict::Stands | ReadVerdict::Undone(_) => {}
+                ReadVerdict::Failed(error) => {
+                    return self.fail_checked(reading.failure(&error), autocommit).await;
                 }
             }
-            return Box::pin(self.answer_from_images(read, statement, &reply, window, rerun)).await;
-        };
+        }
+        Box::pin(self.answer_from_images(read, statement, &reply, window, rerun)).await
+    }
+
+    /// Finishes a run of a read that before images cannot answer, for the reason `no_images`. Unless the expansion of its views
+    /// may change that, the read waits for the decision of its writers.
+    async fn finish_without_images(
+        &mut self,
+        read: &mut CheckedRead,
+        statement: &Statement,
+        run: PendingRun,
+        no_images: NoImages,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let PendingRun { reply, window, meets_hidden, may_stream } = run;
+        let link = &mut self.link;
+        let reading = &read.reading;
+        let autocommit = read.snapshot == Snapshot::Autocommit;
 
         // `OTHER_TABLES` says that the read may use a view or function, so its views may be all that keeps images from answering
         // it. Expand them once, if an undecided change may concern the read. The proxy's queries for that overwrite the read's
@@ -314,7 +357,8 @@ impl Session {
         link.diagnostics.statement_discarded();
         let answered = match head_of(reply.start(), link.server.capabilities()) {
             Some(head) => {
-                // Local writes are recorded only if the database has them checked.
+                // An image must not replace a row that the transaction has written itself. But outside a global transaction, the
+                // proxy records writes only if the database has local writes checked.
                 let has_unknown_writes =
                     self.may_have_written && !link.resource.checks_writes && !tx.binding.is_bound();
                 let images = ImageRead {

@@ -81,35 +81,20 @@ impl Session {
         // For the SQL command EXECUTE, learn the values of its USING variables.
         read_arguments(&mut self.link, &sql.plan).await?;
 
-        // Report the statement, bind its transaction, and run it. Its `role` is what it means for the binding, such as a read, a
-        // BEGIN or a COMMIT. `execution` is `Some` for a COM_STMT_EXECUTE, which gets any parameter types that the server has
-        // missed.
+        // `execution` is `Some` for a COM_STMT_EXECUTE, which gets any parameter types that the server has missed.
         let execution = self.link.begin_execution(&mut command);
+
+        // Report the statement.
         let mut statement = Statement { command, body, sql };
         self.tx.binding.activity().set_running(statement.sql.plan.clone());
         self.announce(&statement);
 
         // If the statement repeats a failed read with the same values, the write log withdraws that failure.
         self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
+
+        // Bind its transaction, and run it.
         match self.before_statement(&statement).await {
-            Ok(role) => {
-                // `streaks` counts how often in a row rollbacks have made each statement fail. After too many, the statement
-                // takes its *turn*, which closes its tables to new global transactions.
-                let streaks = &self.link.resource.undecided.streaks;
-                let needs_turn = self.link.turn.begin_statement(streaks, statement.sql.plan.clone());
-                let turn = if needs_turn { Box::pin(self.take_turn()).await } else { Ok(()) };
-                let routed = match turn {
-                    Ok(()) => self.before_route(&statement).await,
-                    Err(stop) => Err(Halt::Stop(stop)),
-                };
-                match routed {
-                    Ok(reading) => self.run_statement(&mut statement, role, reading).await?,
-                    Err(Halt::Split(parts)) => self.run_multi_statement(&statement, &parts).await?,
-                    Err(Halt::Stop(stop)) => self.link.stop(stop).await?,
-                }
-                self.link.turn.end_statement(&self.link.resource.undecided.streaks);
-                self.after_statement(role);
-            }
+            Ok(role) => self.run_bound(&mut statement, role).await?,
             Err(stop) => self.link.stop(stop).await?,
         }
 
@@ -123,6 +108,28 @@ impl Session {
         }
         self.tx.binding.write_log.statement_ended();
         self.link.command_answered();
+        Ok(())
+    }
+
+    /// Runs a statement whose binding is settled, and replies. Its `role` is what it means for the binding, such as a read, a BEGIN
+    /// or a COMMIT.
+    async fn run_bound(&mut self, statement: &mut Statement, role: Role) -> Result<(), End> {
+        // `streaks` counts how often in a row rollbacks have made each statement fail. After too many, the statement
+        // takes its *turn*, which closes its tables to new global transactions.
+        let streaks = &self.link.resource.undecided.streaks;
+        let needs_turn = self.link.turn.begin_statement(streaks, statement.sql.plan.clone());
+        let turn = if needs_turn { Box::pin(self.take_turn()).await } else { Ok(()) };
+        let routed = match turn {
+            Ok(()) => self.before_route(statement).await,
+            Err(stop) => Err(Halt::Stop(stop)),
+        };
+        match routed {
+            Ok(reading) => self.run_statement(statement, role, reading).await?,
+            Err(Halt::Split(parts)) => self.run_multi_statement(statement, &parts).await?,
+            Err(Halt::Stop(stop)) => self.link.stop(stop).await?,
+        }
+        self.link.turn.end_statement(&self.link.resource.undecided.streaks);
+        self.after_statement(role);
         Ok(())
     }
 
@@ -214,13 +221,15 @@ impl Session {
             await_ddl(link, tx, plan, may_write).await?;
         }
 
-        // With `mode = "xa"` or `"auto"`, a branch may be an XA transaction. A BEGIN that XA START has not replaced must go to
-        // the server now. A prepared XA branch is invisible to other sessions, so a read may miss the writes of its own global
-        // transaction.
+        // With `mode = "xa"` or `"auto"`, a branch may be an XA transaction.
         if link.resource.backend.mode().may_prepare() {
             let written = self.may_have_written || !tx.writes.entries().is_empty();
             Box::pin(follow_xa(link, tx, statement, written)).await?;
+
+            // A BEGIN that XA START has not replaced must go to the server now.
             link.send_deferred_begin().await?;
+
+            // A prepared XA branch is invisible to other sessions, so a read may miss the writes of its own global transaction.
             if tx.binding.may_miss_own_writes() && statement.command.runs_sql() {
                 Box::pin(own_writes::check_read(link, tx, statement)).await?;
             }

@@ -34,6 +34,7 @@ use crate::{
     transaction::Reading,
     write::run_write,
 };
+use atone_protocol::Xid;
 use atone_proxy_branch::{ClientError, xa::PreparedWait};
 use atone_proxy_io::{boxed::boxed, wire::mysql::packet};
 use atone_proxy_isolation::{interrupt::InterruptGate, server_wait::Stopped};
@@ -140,35 +141,45 @@ impl Session {
         let monitored_xid = self.tx.xid().filter(|_| !matches!(route, Route::Split(_)));
         let attempt = match monitored_xid {
             None => self.follow(route, statement, rerun).await?,
-            Some(xid) => {
-                // The *gate* is open while the statement runs, and only then may the monitor send KILL QUERY. `watch` does so
-                // too, if the statement waits for a row lock of a prepared XA branch. It never completes, so only `run` ends the
-                // `select!`.
-                let gate = Arc::new(InterruptGate::new(self.link.interrupter()));
-                let resource = self.link.resource.clone();
-                let id = self.link.server.id();
-                let wait = PreparedWait::new(&resource.backend, &gate);
-                let _running = resource.monitor.begin(id, xid, gate.clone());
-                self.link
-                    .server
-                    .interrupts
-                    .gate_opened((gate, self.tx.binding.write_log.clone()), wait.clone());
-                let watch = PreparedWait::watch(wait, &resource.backend, id, xid, self.link.lock_wait());
-                // `select!` would move this large future.
-                let run = std::pin::pin!(async {
-                    let attempt = self.follow(route, statement, rerun).await?;
-                    self.link.server.close_gate().await?;
-                    Ok::<_, End>(attempt)
-                });
-                tokio::select! {
-                    biased;
-                    attempt = run => attempt?,
-                    () = watch => Attempt::Answered,
-                }
-            }
+            Some(xid) => self.follow_monitored(xid, route, statement, rerun).await?,
         };
         self.reads.statement_ran(&mut self.link);
         Ok(attempt)
+    }
+
+    /// Like [`Self::follow`], for a statement of the global transaction `xid`, which two observers may stop with KILL QUERY.
+    async fn follow_monitored(
+        &mut self,
+        xid: Xid,
+        route: &Route,
+        statement: &Statement,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        // A KILL QUERY must not hit a later statement. So it is sent only through the *gate*, which is open during this run.
+        let gate = Arc::new(InterruptGate::new(self.link.interrupter()));
+        let resource = self.link.resource.clone();
+        let id = self.link.server.id();
+        let wait = PreparedWait::new(&resource.backend, &gate);
+
+        // The first observer is the deadlock monitor, which knows of the statement until `_running` is dropped.
+        let _running = resource.monitor.begin(id, xid, gate.clone());
+        self.link.server.interrupts.gate_opened((gate, self.tx.binding.write_log.clone()), wait.clone());
+
+        // The second watches for a wait on a row lock of a prepared XA branch. It never completes, so only `run` ends the
+        // `select!`.
+        let watch = PreparedWait::watch(wait, &resource.backend, id, xid, self.link.lock_wait());
+
+        // `run` is pinned here, because `select!` would move this large future.
+        let run = std::pin::pin!(async {
+            let attempt = self.follow(route, statement, rerun).await?;
+            self.link.server.close_gate().await?;
+            Ok::<_, End>(attempt)
+        });
+        tokio::select! {
+            biased;
+            attempt = run => attempt,
+            () = watch => Ok(Attempt::Answered),
+        }
     }
 
     /// Calls the stage that a route names.
@@ -182,12 +193,14 @@ impl Session {
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
 
-        // For `atone coverage`, an unanalysed local statement counts as a write without an xid (`false`), on its first run only.
-        // So does one that is `Fenced`, which keeps global transactions out of its tables because it may write and commit. A
-        // control statement, such as `SELECT atone_commit(…)`, uses no table, so it takes no metadata lock.
+        // For `atone coverage`, a local statement that may write in unknown ways counts as one write, however often it runs.
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
-            tx.binding.write_log.note_write(false);
-        } else if matches!(route, Route::Control(_)) {
+            let has_xid = false;
+            tx.binding.write_log.note_write(has_xid);
+        }
+
+        // A control statement, such as `SELECT atone_commit(…)`, uses no table, so it takes no metadata lock.
+        if matches!(route, Route::Control(_)) {
             tx.used.uses_only(None);
         }
 
@@ -212,7 +225,7 @@ impl Session {
         // Refuse a *stale save*: an earlier read of the session got a row's before image, the hidden change has since committed,
         // and this write would overwrite it. `Route::Write` makes that check itself, after its wait for rows. The other routes
         // that run a write get it here.
-        if route.runs_unplanned_write()
+        if route.needs_stale_save_check()
             && statement.plan().role() == Role::Write
             && let Err(error) = Box::pin(refuse_stale_save(link, tx, statement)).await
         {

@@ -41,25 +41,7 @@ impl Session {
             return Ok(Role::Neutral);
         }
 
-        // Find the statement's role. A statement that is too large to analyse counts as a write.
-        let role = match statement.body {
-            Body::Text | Body::Control(_) => plan.role(),
-            Body::Oversized => Role::Write,
-            Body::Missing => Role::Neutral,
-        };
-
-        // An excluded statement needs no xid. That is a write to a table in `exclude_tables`, a locking read of such tables
-        // alone, or a statement that uses only a table from which an id generator takes its blocks of ids.
-        let mut is_excluded =
-            role == Role::Write && writes_excluded_table(&mut self.link, &statement.sql).await?;
-        let is_locking_read = role == Role::Read && plan.may_lock();
-        if !is_excluded
-            && (plan.may_use_sequence_table()
-                || (is_locking_read && names_listed_table(&self.link, &statement.sql)))
-        {
-            is_excluded = Box::pin(uses_only_excluded_tables(&mut self.link, &statement.sql)).await?;
-        }
-        let role = if is_excluded { Role::Excluded } else { role };
+        let role = role_of(&mut self.link, statement).await?;
         let tag = match self.tags.xid.clone() {
             // Nothing may keep a client from rolling back.
             _ if role == Role::Rollback => return Ok(role),
@@ -128,6 +110,17 @@ impl Session {
             self.tx.reservations.release();
         }
         release_if_ended(&self.link, &mut self.tx);
+        self.report_progress(role);
+
+        // The binding stays while there is a branch, as after a ROLLBACK that KILL has interrupted. It also stays in a
+        // transaction that was rolled back without the client's request (`aborted`), until the client ends that.
+        if self.tx.branch.is_none() && self.link.state.aborted().is_none() {
+            self.renew_binding(role, ends);
+        }
+    }
+
+    /// Notes for the coordinator whether the local transaction has committed, or is still open.
+    fn report_progress(&mut self, role: Role) {
         let continues = self.tx.branch.is_some() || self.link.state.in_transaction();
         let has_autocommitted = !continues
             && role != Role::Rollback
@@ -143,12 +136,11 @@ impl Session {
         // this session's if it has ended, or has written nothing after all.
         let writes = self.tx.branch.as_ref().is_some_and(Branch::has_writes);
         self.tx.binding.open_branch.after_statement(continues, writes, &mut self.link.client);
-        // The binding stays while there is a branch, as after a ROLLBACK that KILL has interrupted. It also stays in a
-        // transaction that was rolled back without the client's request (`aborted`), until the client ends that.
-        if self.tx.branch.is_some() || self.link.state.aborted().is_some() {
-            return;
-        }
+    }
 
+    /// Drops what belongs to a local transaction that is over, and records the tag of one that has just begun. `ends` says that
+    /// the statement was a BEGIN, COMMIT or ROLLBACK.
+    fn renew_binding(&mut self, role: Role, ends: bool) {
         // Once the local transaction is over, the next one may join again.
         if ends || self.link.state.autocommits() {
             self.may_have_written = false;
@@ -171,6 +163,32 @@ impl Session {
             self.tx.binding.record_tag(*xid);
         }
     }
+}
+
+/// The statement's role, which is `Excluded` if it needs no xid although it writes or locks.
+async fn role_of(link: &mut Link, statement: &Statement) -> Result<Role, End> {
+    let plan = statement.plan();
+    let role = match statement.body {
+        Body::Text | Body::Control(_) => plan.role(),
+        // A statement that is too large to analyse counts as a write.
+        Body::Oversized => Role::Write,
+        Body::Missing => Role::Neutral,
+    };
+
+    // A write to a table in `exclude_tables` is excluded.
+    if role == Role::Write && writes_excluded_table(link, &statement.sql).await? {
+        return Ok(Role::Excluded);
+    }
+
+    // So is a locking read of such tables alone, and a statement that uses only a table from which an id generator takes its
+    // blocks of ids. A search of the text spares most statements the lookup.
+    let is_locking_read = role == Role::Read && plan.may_lock();
+    let may_be_excluded =
+        plan.may_use_sequence_table() || (is_locking_read && names_listed_table(link, &statement.sql));
+    if may_be_excluded && Box::pin(uses_only_excluded_tables(link, &statement.sql)).await? {
+        return Ok(Role::Excluded);
+    }
+    Ok(role)
 }
 
 /// Whether the database is a read-only replica, and this statement need not count as a write there although it looks like one. An

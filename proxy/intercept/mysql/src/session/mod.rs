@@ -172,9 +172,10 @@ impl Session {
             Box::pin(self.link.charge_command()).await?;
         }
 
-        // If the previous command may have changed the settings, they count as unknown from here on. This command may name a
-        // prepared statement by a *handle*, an id of the proxy, which must become the server's id.
+        // If the previous command may have changed the settings, they count as unknown from here on.
         self.link.settings.take_effect();
+
+        // This command may name a prepared statement by a *handle*, an id of the proxy, which must become the server's id.
         self.link.resolve_handle(length).await?;
 
         // A large command of an unbound session is streamed, unless it has a tag or must be analysed. `limit` is the largest
@@ -184,9 +185,11 @@ impl Session {
             && !self.tx.binding.is_bound()
             && !changes_user(&mut self.link.client).await?
         {
-            // The proxy may never look into this command, so it assumes the worst: the transaction can no longer be begun anew,
-            // and may use any table. A BEGIN that the proxy has held back for `mode = "xa"` is sent first.
+            // A BEGIN that the proxy has held back for `mode = "xa"` must precede the command.
             self.link.send_deferred_begin().await?;
+
+            // The proxy may never look into this command, so it assumes the worst: the transaction can no longer be begun anew,
+            // and may use any table.
             self.link.transaction_start.forget();
             self.tx.used.uses_any();
             match Box::pin(inspect_large(&mut self.link, &self.tx.binding, &self.tags)).await? {

@@ -39,9 +39,9 @@ impl Session {
             let sql = self.link.sql_of(&query);
 
             // Each reply is held, so that its flags and sequence ids can be rewritten. A read's reply becomes an error if the
-            // memory budget has no room for it (`hold_up_to`). Any other reply is held whatever its size.
+            // memory budget has no room for it (`buffer_up_to`). Any other reply is held whatever its size.
             if sql.as_ref().is_some_and(|sql| sql.plan.is_read()) {
-                self.link.client.hold_up_to(usize::MAX);
+                self.link.client.buffer_up_to(usize::MAX);
             } else {
                 self.link.client.hold();
             }
@@ -88,7 +88,8 @@ async fn send_part(
     let mut at = 0;
     while let Some((length, _)) = reply.get(at..).and_then(packet::header) {
         reply[at + HEADER - 1] = sequence;
-        (at, sequence) = (at + HEADER + length, sequence.wrapping_add(1));
+        at += HEADER + length;
+        sequence = sequence.wrapping_add(1);
     }
     link.client.write(&reply).await?;
     Ok(outcome.error.is_none().then_some(sequence))

@@ -55,10 +55,11 @@ pub(crate) async fn prepare(
     // `comments` is `None` if the text cannot get a handle. It then has its own statement on the server.
     let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
 
-    // The server may have to prepare another text than the client's: a placeholder for a control statement, a text with the
-    // secret of its xid masked, or one in which variables replace ROW_COUNT() and FOUND_ROWS() (`pinned`). `instead` is the
-    // command for that text.
+    // The server may have to prepare another text than the client's, and `instead` is the command for that. For a control
+    // statement it is a placeholder.
     let mut instead = control.as_ref().map(|control| placeholder(control, command));
+
+    // Any other text has up to two edits: the secret of its xid is masked, and variables replace ROW_COUNT() and FOUND_ROWS().
     let masked = sql.masked_text(&carried.tags);
     let is_masked = masked.is_some();
     if let Some(masked) = masked.map(Bytes::from) {
@@ -182,7 +183,7 @@ async fn prepare_shared(
     let lasting = IN_TRANS | AUTOCOMMIT;
     let now = link.state.lasting_status();
     edit_statuses_of(Expect::Prepared, &mut reply, link.server.capabilities(), |then| {
-        then & !lasting | now & lasting
+        (then & !lasting) | (now & lasting)
     });
     Ok(link.client.write(&reply).await?)
 }

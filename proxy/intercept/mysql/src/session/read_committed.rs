@@ -21,7 +21,7 @@ use super::halt::Halt;
 use crate::{
     isolation::only_locks,
     link::{End, Link, NamedLevel, QueryResult, Stop},
-    plan::{Plan, ReadKind, Role, Scope},
+    plan::{Parts, Plan, ReadKind, Role, Scope, Sql},
     reach::{calls_writers, reach_by, reach_of},
     settings::{SETTING, Settings},
     sql_prepare::{executed_in, executed_sql},
@@ -106,9 +106,10 @@ impl Reads {
     /// snapshot can show a change that has since been undone only if the undo came after the mark. Every session needs the mark,
     /// because it may turn `read_committed` on within the transaction.
     pub(crate) async fn note_mark(&self, link: &Link, mark: &mut Moment) {
-        // In an open transaction (`true`), the statement is the first if it directly follows the BEGIN. `await_mark` makes a
-        // proxy that has just started wait for its first leader.
-        if !link.state.in_transaction() || link.transaction_start.is_first(true) {
+        // In an open transaction, the statement is the first if it directly follows the BEGIN.
+        let in_transaction = link.state.in_transaction();
+        if !in_transaction || link.transaction_start.is_first(in_transaction) {
+            // `await_mark` makes a proxy that has just started wait for its first leader.
             let undecided = &link.resource.undecided;
             *mark = if self.enabled { undecided.await_mark().await } else { undecided.mark() };
         }
@@ -150,20 +151,12 @@ pub(crate) async fn plan_check(
 
     // A text that has the word `atone` may set the variable, or be addressed to the proxy itself.
     if let Some(mentions) = statement.plan().mentions() {
-        // The statement may set the variable without changing any other setting.
-        let names_setting = statement.plan().may_name_isolation();
-        reads.may_be_set |= names_setting;
-        reads.mentioned |= names_setting;
-        // Reads may follow the SET in the same query.
-        if names_setting
-            && command.is_query()
-            && link.server.multi_statements()
-            && statement.plan().may_be_multi_statement()
-        {
-            let settings = link.settings().await?;
-            if let Some(parts) =
-                link.sql_under(&statement.sql, &settings).parts().filter(|parts| parts.ranges.len() > 1)
-            {
+        if statement.plan().may_name_isolation() {
+            reads.may_be_set = true;
+            reads.mentioned = true;
+
+            // In `SET @atone_isolation = …; SELECT …`, the level of the read is known only once the SET has run.
+            if let Some(parts) = parts_of_query(link, statement).await? {
                 return Err(Halt::Split(parts));
             }
         }
@@ -219,22 +212,72 @@ pub(crate) async fn plan_check(
 
     // A multi-statement is split, so that each of its statements gets its own check.
     if command.is_query() && plan.may_be_multi_statement() {
-        if plan.loads_local_file() && sql.parts().is_none_or(|parts| parts.ranges.len() > 1) {
-            // Its reply cannot be held back, because the server may ask the client for a file.
-            return Ok(Some(Reading { writes: true, ..unanalysable() }));
-        }
-        match sql.parts() {
-            Some(parts) if link.server.multi_statements() => return Err(Halt::Split(parts)),
-            // The server will reject the multi-statement.
-            Some(parts) if parts.ranges.len() > 1 => return Ok(None),
-            Some(_) => {}
-            // The text cannot be split. A routine's definition reads nothing, and one statement, followed only by comments and a
-            // semicolon (`ends_plainly`), needs no split.
-            None if plan.defines_routine() => return Ok(None),
-            None if plan.ends_plainly() => {}
-            None => return Ok(Some(unanalysable())),
+        match multi_statement_check(link, &sql) {
+            MultiStatementCheck::AsOneStatement => {}
+            MultiStatementCheck::ByParts(parts) => return Err(Halt::Split(parts)),
+            MultiStatementCheck::Needless => return Ok(None),
+            MultiStatementCheck::AsReadOfAnyTable => return Ok(Some(unanalysable())),
+            MultiStatementCheck::AsWrite => return Ok(Some(Reading { writes: true, ..unanalysable() })),
         }
     }
+    reading_of_statement(link, xid, statement, &sql, &settings, level).await
+}
+
+/// The statements of a query, if it has several and the client may send such a query.
+async fn parts_of_query(link: &mut Link, statement: &Statement) -> Result<Option<Parts>, End> {
+    if !statement.command.is_query()
+        || !link.server.multi_statements()
+        || !statement.plan().may_be_multi_statement()
+    {
+        return Ok(None);
+    }
+    let settings = link.settings().await?;
+    Ok(link.sql_under(&statement.sql, &settings).parts().filter(|parts| parts.ranges.len() > 1))
+}
+
+/// How a query is checked that has a semicolon before its end.
+enum MultiStatementCheck {
+    AsOneStatement,
+    ByParts(Parts),
+    Needless,
+    AsReadOfAnyTable,
+    /// The query is checked as a write that may read any table.
+    AsWrite,
+}
+
+fn multi_statement_check(link: &Link, sql: &Sql) -> MultiStatementCheck {
+    let plan = &sql.plan;
+
+    // With LOAD DATA, the server may ask the client for a file. So the reply cannot be held back as that of a read is.
+    if plan.loads_local_file() && sql.parts().is_none_or(|parts| parts.ranges.len() > 1) {
+        return MultiStatementCheck::AsWrite;
+    }
+    match sql.parts() {
+        Some(parts) if link.server.multi_statements() => MultiStatementCheck::ByParts(parts),
+        // The client has not enabled multi-statements, so the server will reject the text.
+        Some(parts) if parts.ranges.len() > 1 => MultiStatementCheck::Needless,
+        Some(_) => MultiStatementCheck::AsOneStatement,
+        // From here on, the text cannot be split. A routine's definition reads nothing.
+        None if plan.defines_routine() => MultiStatementCheck::Needless,
+        // Only comments and a semicolon follow the statement.
+        None if plan.ends_plainly() => MultiStatementCheck::AsOneStatement,
+        None => MultiStatementCheck::AsReadOfAnyTable,
+    }
+}
+
+/// What must be checked of a single statement at `read_committed`, if anything. `sql` is its text under the session's `settings`,
+/// and `level` is the server's own isolation level.
+async fn reading_of_statement(
+    link: &mut Link,
+    xid: Option<Xid>,
+    statement: &Statement,
+    sql: &Sql,
+    settings: &Arc<Settings>,
+    level: NamedLevel,
+) -> Result<Option<Reading>, Halt> {
+    let command = &statement.command;
+    let plan = &*sql.plan;
+    let unanalysable = || reading_of_any_table(xid, level);
 
     // For an EXECUTE, the prepared text decides.
     let executed = executed_sql(link, plan).map(|prepared| Statement::derived(command.clone(), prepared));
@@ -248,7 +291,7 @@ pub(crate) async fn plan_check(
         // The kind is still `Executes` if the prepared text is unknown, or was prepared under other settings. For a write in a
         // known schema, the tables that it can reach are known. Anything else may read any table.
         ReadKind::Executes
-            if executed_in(link, plan, &settings).is_some_and(|(sql, _)| sql.plan.is_write()) =>
+            if executed_in(link, plan, settings).is_some_and(|(sql, _)| sql.plan.is_write()) =>
         {
             let rows = RowsRead::whole(reach_of(link, statement).await?);
             return Ok(Some(Reading { writes: true, level, ..Reading::new(xid, rows) }));
@@ -257,63 +300,74 @@ pub(crate) async fn plan_check(
         // `HANDLER … READ` may use an alias, which does not show the table.
         ReadKind::Keeps if plan.starts_with(&["HANDLER"]) => return Ok(Some(unanalysable())),
         ReadKind::Other if !writes => return Ok(None),
-        // A locking read needs no further check if it uses only the rows that it locks. In a global transaction it takes global
-        // locks on those, or is refused. Outside one, they are checked for global locks, if the proxy can tell them (`only_locks`).
-        // `reads_more` says that it also uses other rows, as in a subquery or beside `FOR UPDATE OF`.
+        // In a global transaction, a locking read takes global locks on its rows, or is refused. That suffices unless it also
+        // uses rows that it does not lock, as in a subquery or beside `FOR UPDATE OF`.
         ReadKind::Locks if xid.is_some() && !plan.reads_more() => return Ok(None),
-        ReadKind::Locks if only_locks(link, command, &sql, &settings) => return Ok(None),
+        // Outside one, the locked rows are checked for global locks. That suffices if the proxy can tell that it uses no others.
+        ReadKind::Locks if only_locks(link, command, sql, settings) => return Ok(None),
         // The client has asked for uncommitted rows.
         ReadKind::Read | ReadKind::Keeps if level == NamedLevel::ReadUncommitted => return Ok(None),
         ReadKind::Other | ReadKind::Read | ReadKind::Locks | ReadKind::Keeps | ReadKind::Copies => {}
     }
 
-    // Find the rows that it reads. A query of base tables names them itself. Any other statement is followed through its views,
-    // routines and triggers, unless it is a write that has neither those nor sources.
-    let is_query = matches!(kind, ReadKind::Read | ReadKind::Locks | ReadKind::Keeps);
-    let rows_of_base_tables =
-        if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
-    let rows = match rows_of_base_tables {
-        Some(rows) => rows,
-        None if plan.is_write()
-            && !plan.has_sources()
-            && !Box::pin(runs_stored_code(link, &settings, plan)).await =>
-        {
-            return Ok(None);
-        }
-        None => {
-            let reach = reach_of(link, statement).await?;
-            Box::pin(RowsRead::through_code(link, &settings, statement, reach)).await?
-        }
-    };
-    if rows.rows.is_empty() {
-        return Ok(None);
-    }
+    let Some(rows) = rows_read(link, statement, plan, settings).await? else { return Ok(None) };
 
     // A CALL counts as a possible writer without a lookup. A lookup of a procedure's name would be cached as "no such function",
     // and would hide a new function of that name.
     let calls = plan.starts_with(&["CALL"]) || calls_writers(link, &statement.sql).await?;
 
-    // Decide whether it can run again, and whether it must wait before it runs. A rollback does not take back what it has stored
-    // in the session or in variables. A parameter that was sent as long data is gone after the first run.
+    // Decide whether it can run again. A rollback does not take back what it has stored in the session or in variables. A
+    // parameter that was sent as long data is gone after the first run.
     let assigns_variable = plan.says(b":=");
     let stores_rows = matches!(kind, ReadKind::Copies | ReadKind::Keeps);
     let has_lasting_effect = stores_rows || (writes && (calls || assigns_variable));
     let can_be_sent_again = !link.has_long_data(command) && command.code() != command::STMT_BULK_EXECUTE;
     let repeats = can_be_sent_again && !has_lasting_effect;
-    // A global transaction refuses a query whose functions may write a table that is not in `exclude_tables`. Such a query need
-    // not wait for writers first.
-    let is_refused = calls && xid.is_some() && kind == ReadKind::Read && {
-        let mut planner = link.frontend.planner(&settings, Scope::Global);
-        planner.accept_routines(&link.resource.rules);
-        planner.check_calls(plan.names(), &[]).await.is_err()
-    };
 
     // A statement waits for the writers before it runs if it cannot be taken back, or if it would lock the rows that an undo
-    // needs, as a read in a SERIALIZABLE transaction does.
+    // needs, as a read in a SERIALIZABLE transaction does. A query that will be refused never runs its calls.
+    let is_refused =
+        calls && xid.is_some() && kind == ReadKind::Read && has_refused_calls(link, plan, settings).await;
     let cannot_be_taken_back = kind == ReadKind::Keeps || (calls && !is_refused);
     let locks_what_it_reads = level == NamedLevel::Serializable && !link.state.autocommits();
     let waits_first = cannot_be_taken_back || locks_what_it_reads;
     Ok(Some(Reading { writes, calls, repeats, waits_first, level, ..Reading::new(xid, rows) }))
+}
+
+/// The rows that a statement reads. `None` if there are none. `plan` is its plan under the session's `settings`.
+async fn rows_read(
+    link: &mut Link,
+    statement: &Statement,
+    plan: &Plan,
+    settings: &Arc<Settings>,
+) -> Result<Option<RowsRead>, Halt> {
+    // A query of base tables names its rows itself.
+    let is_query = matches!(plan.facts().returns, ReadKind::Read | ReadKind::Locks | ReadKind::Keeps);
+    let rows_of_base_tables =
+        if is_query { boxed(|| RowsRead::of(link, settings, statement)).await? } else { None };
+    let rows = match rows_of_base_tables {
+        Some(rows) => rows,
+        // A write without sources and without stored code reads only the rows that it writes.
+        None if plan.is_write()
+            && !plan.has_sources()
+            && !Box::pin(runs_stored_code(link, settings, plan)).await =>
+        {
+            return Ok(None);
+        }
+        // Any other statement is followed through its views, routines and triggers.
+        None => {
+            let reach = reach_of(link, statement).await?;
+            Box::pin(RowsRead::through_code(link, settings, statement, reach)).await?
+        }
+    };
+    Ok(if rows.rows.is_empty() { None } else { Some(rows) })
+}
+
+/// Whether a global transaction refuses this query, because its functions may write a table that is not in `exclude_tables`.
+async fn has_refused_calls(link: &Link, query: &Plan, settings: &Settings) -> bool {
+    let mut planner = link.frontend.planner(settings, Scope::Global);
+    planner.accept_routines(&link.resource.rules);
+    planner.check_calls(query.names(), &[]).await.is_err()
 }
 
 /// The check of a statement that the proxy cannot analyse. It may read any table, and cannot be repeated.

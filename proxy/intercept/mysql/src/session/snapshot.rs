@@ -43,11 +43,13 @@ pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, r
     // snapshot was known to be taken.
     let has_ended = !link.state.in_transaction() && (link.state.autocommit() || tx.snapshot.is_taken());
 
-    // A new transaction has no snapshot yet. `is_first(true)` says that this statement directly follows a BEGIN. Otherwise the
-    // last statement may have failed with an error that ends the transaction, and no reply has shown yet whether it has.
-    if has_ended || link.transaction_start.is_first(true) {
+    // The first statement of an open transaction (`true`) directly follows its BEGIN.
+    let follows_begin = link.transaction_start.is_first(true);
+    if has_ended || follows_begin {
+        // A new transaction has no snapshot yet.
         tx.snapshot = KeptSnapshot::default();
     } else if link.state.unverified_error().is_some_and(|code| ENDS_TRANSACTION.contains(&code)) {
+        // No reply has shown yet whether the last statement's error has ended the transaction.
         tx.snapshot.may_have_ended();
     }
     match plan.role() {

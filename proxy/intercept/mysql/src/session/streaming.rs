@@ -105,29 +105,42 @@ impl CheckedRows {
 
         // A value from one of its tables in the first row shows that the snapshot is taken. The rest then needs no check.
         if self.is_one_block && self.rows.has_snapshot_in(&self.start, self.capabilities, self.format) {
-            (self.is_open, self.due_at) = (true, 0);
+            self.is_open = true;
+            self.due_at = 0;
             return std::mem::take(held);
         }
 
-        // An error may still follow. So only whole packets leave, and not one that may end the reply (0xfe or 0xff). A frame of
-        // the maximum length continues in the next. `last` has the end and the sequence id of the last whole packet.
-        let (mut length, mut last, mut is_new_packet) = (0, None, true);
-        for frame in whole_frames(held) {
-            if is_new_packet
-                && matches!(frame.get(HEADER), Some(0xfe | 0xff))
-                && length + frame.len() == held.len()
-            {
-                break;
-            }
-            length += frame.len();
-            is_new_packet = frame.len() - HEADER < MAX_PAYLOAD;
-            last = is_new_packet.then_some((length, frame[HEADER - 1])).or(last);
-        }
-        let Some((end, sequence)) = last else { return Vec::new() };
+        // An error may still have to follow these rows, so the reply's end must stay back.
+        let Some((end, sequence)) = last_releasable_packet(held) else { return Vec::new() };
         self.next_sequence = Some(sequence.wrapping_add(1));
         self.due_at = held.len() - end + STREAMED_PART;
         held.drain(..end).collect()
     }
+}
+
+/// The end offset and the sequence id of the last whole packet in `held`, leaving out one that may end the reply.
+fn last_releasable_packet(held: &[u8]) -> Option<(usize, u8)> {
+    let mut last = None;
+    let mut end = 0;
+    let mut starts_packet = true;
+    for frame in whole_frames(held) {
+        end += frame.len();
+
+        // A reply ends with a packet that starts with 0xfe or 0xff, and has nothing behind it.
+        let may_end_reply =
+            starts_packet && matches!(frame.get(HEADER), Some(0xfe | 0xff)) && end == held.len();
+        if may_end_reply {
+            break;
+        }
+
+        // A frame of the maximum length continues in the next.
+        let ends_packet = frame.len() - HEADER < MAX_PAYLOAD;
+        if ends_packet {
+            last = Some((end, frame[HEADER - 1]));
+        }
+        starts_packet = ends_packet;
+    }
+    last
 }
 
 impl Filter for CheckedRows {

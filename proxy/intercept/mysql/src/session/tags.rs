@@ -25,7 +25,8 @@ use atone_proxy_io::{
     net::Packets,
     wire::{
         mysql::{
-            attributes, command,
+            attributes::{self, Attribute},
+            command,
             packet::{self, HEADER, MAX_PAYLOAD},
         },
         text::{may_carry_xid, mentions_atone},
@@ -77,44 +78,9 @@ pub(crate) async fn read_tags(
     tags: &mut Tags,
     command: Command,
 ) -> Result<(Command, Option<Sql>), End> {
-    // Find its query attributes, and remove them if the server has none. `sent` has the name and value of each, and is `None` if
-    // they are malformed.
     let payload = command.payload.clone();
     let code = command.code();
-
-    let mut sent = Some(Vec::new());
-    let mut without_attributes = None;
-    match code {
-        command::QUERY if tags.client_attributes => {
-            let found = attributes::of_query(&payload);
-            let sql_start = found.as_ref().map_or(payload.len(), |(_, sql_start)| *sql_start);
-            sent = match found {
-                Some((sent, _)) => Some(sent),
-                None if tags.removes_attributes => None,
-                // A server that supports attributes reports malformed ones itself, so they count as none here.
-                None => Some(Vec::new()),
-            };
-            if tags.removes_attributes {
-                without_attributes = Some(attributes::query_without(&payload, sql_start));
-            }
-        }
-        command::STMT_EXECUTE
-            if tags.removes_attributes || (tags.client_attributes && mentions_atone(&payload)) =>
-        {
-            // `is_long_data` says of each parameter whether it was sent ahead as long data, and so has no value in this command.
-            let unknown = || vec![false; attributes::value_count(&payload)];
-            let is_long_data = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
-            sent = attributes::of_execution(&payload, &is_long_data);
-            if tags.removes_attributes {
-                without_attributes = attributes::execution_without(&payload, &is_long_data);
-                // The server would misread a command that cannot be converted.
-                if without_attributes.is_none() {
-                    sent = None;
-                }
-            }
-        }
-        _ => {}
-    }
+    let Attributes { sent, without_attributes } = find_attributes(link, tags, code, &payload);
 
     // If the attributes stay, the secrets of their xids are masked.
     let masked = || without_secrets_in_attributes(&payload, sent.as_deref()?);
@@ -122,7 +88,7 @@ pub(crate) async fn read_tags(
 
     // Read its comments. Those of a prepared statement were read when it was prepared.
     let mut sql = link.sql_of(&command);
-    let mut carried = match (code, &mut sql) {
+    let carried = match (code, &mut sql) {
         (command::QUERY, Some(sql)) => carried_by(link, sql).await?,
         (command::STMT_EXECUTE | command::STMT_BULK_EXECUTE, _) => link.statements.carried(&payload),
         _ => Carried::default(),
@@ -137,24 +103,88 @@ pub(crate) async fn read_tags(
         sql = original.with_other_comments(masked.into()).or_else(|| link.sql_of(&command));
     }
 
-    // Combine the tags and traces of the comments with those of the attributes. `note_trace` records the trace of the local
-    // transaction. A comment's trace is recorded only if the statement has a tag or names `atone`, or the session has an xid.
+    note_traces(binding, tags, &carried, sent.as_deref().unwrap_or_default());
+    tags.xid = combine_tags(binding, &command, carried, sent);
+
+    // Remove a semicolon between a statement and its tag.
+    let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
+    if is_tagged
+        && let Some(sql) = &sql
+        && let Some(command) = without_terminator(&command, sql)
+    {
+        let sql = link.sql_of(&command);
+        return Ok((command, sql));
+    }
+    Ok((command, sql))
+}
+
+/// A command's query attributes.
+struct Attributes<'a> {
+    /// The name and value of each. `None` if they are malformed, and the proxy must report that.
+    sent: Option<Vec<Attribute<'a>>>,
+    /// The payload without them, if the server does not support them.
+    without_attributes: Option<Vec<u8>>,
+}
+
+/// Finds the query attributes in the `payload` of a command with this `code`.
+fn find_attributes<'a>(link: &Link, tags: &Tags, code: u8, payload: &'a [u8]) -> Attributes<'a> {
+    match code {
+        command::QUERY if tags.client_attributes => {
+            let found = attributes::of_query(payload);
+            let sql_start = found.as_ref().map_or(payload.len(), |(_, sql_start)| *sql_start);
+            let sent = found.map(|(sent, _)| sent);
+            if tags.removes_attributes {
+                Attributes { sent, without_attributes: Some(attributes::query_without(payload, sql_start)) }
+            } else {
+                // A server that supports attributes reports malformed ones itself, so they count as none here.
+                Attributes { sent: Some(sent.unwrap_or_default()), without_attributes: None }
+            }
+        }
+        command::STMT_EXECUTE
+            if tags.removes_attributes || (tags.client_attributes && mentions_atone(payload)) =>
+        {
+            // `is_long_data` says of each parameter whether it was sent ahead as long data, and so has no value in this command.
+            let unknown = || vec![false; attributes::value_count(payload)];
+            let is_long_data = link.statements.long_parameters(payload).unwrap_or_else(unknown);
+            let sent = attributes::of_execution(payload, &is_long_data);
+            if !tags.removes_attributes {
+                return Attributes { sent, without_attributes: None };
+            }
+            match attributes::execution_without(payload, &is_long_data) {
+                Some(converted) => Attributes { sent, without_attributes: Some(converted) },
+                // The server would misread a command that cannot be converted.
+                None => Attributes { sent: None, without_attributes: None },
+            }
+        }
+        _ => Attributes { sent: Some(Vec::new()), without_attributes: None },
+    }
+}
+
+/// Notes the traceparents of a command: for operators as the trace of the local transaction, and in `tags` for the gateway's xid
+/// prefix. One in an attribute overrides one in a comment.
+fn note_traces(binding: &mut Binding, tags: &mut Tags, carried: &Carried, sent: &[Attribute<'_>]) {
     let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
     if concerns_atone && let Some(trace) = &carried.traceparent {
         binding.activity().note_trace(trace);
     }
     tags.gateway_trace = carried.traceparent.as_deref().and_then(gateway_trace);
 
-    // `tag_history` remembers the last tag that the client has sent. It got those in a prepared statement's text when that was
-    // prepared, so only further ones count as new below.
-    let prepared_tags = if command.is_query() { 0 } else { carried.tags.len() };
-    tags.xid = match sent {
-        Some(sent) => {
-            for (_, trace) in sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent")) {
-                binding.activity().note_trace(trace);
-                tags.gateway_trace = gateway_trace(trace);
-            }
+    for (_, trace) in sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent")) {
+        binding.activity().note_trace(trace);
+        tags.gateway_trace = gateway_trace(trace);
+    }
+}
 
+/// The one tag that a command's comments (`carried`) and its attributes (`sent`) give together, if any.
+fn combine_tags(
+    binding: &mut Binding,
+    command: &Command,
+    mut carried: Carried,
+    sent: Option<Vec<Attribute<'_>>>,
+) -> Result<Option<Tag>, ClientError> {
+    let prepared_tags = if command.is_query() { 0 } else { carried.tags.len() };
+    let tag = match sent {
+        Some(sent) => {
             // A tag is *explicit* if it is given as `atone_xid`. Any other has come with a trace, which background work may
             // inherit.
             carried.explicit |= sent.iter().any(|(name, _)| carrier::is_explicit(name));
@@ -167,20 +197,13 @@ pub(crate) async fn read_tags(
         }
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),
     };
+
+    // `tag_history` remembers the last tag that the client has sent. It got those in a prepared statement's text when that was
+    // prepared, so only further ones are new.
     if carried.tags.len() > prepared_tags {
         binding.tag_history.text_arrived(&carried);
     }
-
-    // Remove a semicolon between a statement and its tag.
-    let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
-    if is_tagged
-        && let Some(sql) = &sql
-        && let Some(command) = without_terminator(&command, sql)
-    {
-        let sql = link.sql_of(&command);
-        return Ok((command, sql));
-    }
-    Ok((command, sql))
+    tag
 }
 
 /// The payload with the secret of each xid masked that these of its attributes carry, if they carry any.

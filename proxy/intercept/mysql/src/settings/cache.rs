@@ -41,10 +41,10 @@ pub(crate) struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// The log of a new session. `result` has the handshake fields that decide its defaults. They serve as its history, so that
+    /// The log of a new session. `handshake` has the fields that decide its defaults. They serve as its history, so that
     /// sessions with the same handshake get the same prediction.
-    pub(crate) fn for_account(result: Vec<u8>) -> Self {
-        Self { before: None, history: Some(result), may_have_moved: false }
+    pub(crate) fn for_account(handshake: Vec<u8>) -> Self {
+        Self { before: None, history: Some(handshake), may_have_moved: false }
     }
 
     /// An empty log after these settings.

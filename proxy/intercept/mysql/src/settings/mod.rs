@@ -153,6 +153,8 @@ impl Settings {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "cannot read the session's settings");
         let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
         let known = |at: usize| text(at).ok_or_else(malformed);
+
+        // The numbers are the positions of the columns in `SETTINGS_QUERY`.
         let modes = known(0)?.to_ascii_uppercase();
         let has = |mode: &str| modes.split(',').any(|m| m == mode);
         let charset = known(1)?;

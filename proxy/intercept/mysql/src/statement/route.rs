@@ -124,9 +124,12 @@ impl Route {
     /// Whether the driver must check a write on this route for a *stale save* before its stage begins. A stale save overwrites a
     /// commit that the session has not seen, because one of its reads was given a before image.
     ///
-    /// It is false in three cases. The stage makes that check itself, after its wait for rows (`Write`). Or another route follows
-    /// (`Split`, `EndsAborted`, `BySideEffect`). Or the statement does not run (`Refuse`, `Unknown`).
-    pub(crate) fn runs_unplanned_write(&self) -> bool {
+    /// These routes need no such check:
+    ///
+    /// * `Write` makes it itself, after its wait for rows.
+    /// * `Split`, `EndsAborted` and `BySideEffect` lead to another route.
+    /// * `Refuse` and `Unknown` do not run the statement.
+    pub(crate) fn needs_stale_save_check(&self) -> bool {
         !matches!(
             self,
             Self::Write

@@ -35,8 +35,11 @@ use atone_proxy_isolation::{
     table_uses::TableUses,
     writer_wait::{Finding, MissError, RowLocks},
 };
-use atone_sql::{stored_code::Searches, table::Table};
-use std::{sync::Arc, time::Duration};
+use atone_sql::{
+    stored_code::{Search, Searches},
+    table::Table,
+};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The tables of a read, with its conditions and values.
 pub(crate) struct RowsRead {
@@ -117,36 +120,13 @@ impl RowsRead {
             return Ok(Self::whole(reach));
         };
 
-        // Turn each search of the stored code into a condition on its table. Despite its name, `written` has the tables that the
-        // statement reaches.
+        // Turn each search of the stored code into a condition on its table. A search has only the table's name in lower case, so
+        // it applies to each reached table of that name. Despite its name, `written` has all tables that the statement reaches.
         let mut rows = TableUses::default();
         for table in &reached.written {
             // A schema or a table may have a dot in its name, so each dot is tried as the separator.
             for (dot, _) in table.match_indices('.') {
-                let schema = &table[..dot];
-                let name = &table[dot + 1..];
-                let lowercase = name.to_lowercase();
-                for search in searches.iter().filter(|search| search.name == lowercase) {
-                    let entry = match link.mysql.table(schema, name).await {
-                        Ok(Some(entry)) => entry,
-                        Ok(None) => continue,
-                        Err(_) => {
-                            // Without the table's definition, any of its rows counts.
-                            rows.unresolved.push(table.clone());
-                            continue;
-                        }
-                    };
-                    let Ok(definition) = &entry.table else { continue };
-                    let Some(restriction) = search.on(definition) else { continue };
-
-                    // As in `of`, the condition is dropped unless the session may read its columns. That test is needed only if
-                    // the table has global locks, since there is no wait to time otherwise.
-                    let mut restricted = Restricted::new(&entry, restriction);
-                    if link.resource.undecided.has_holders(&entry.name, None) {
-                        limit_to_readable(link, &mut restricted).await?;
-                    }
-                    rows.add_search(restricted, search.row_use);
-                }
+                add_searches_of_table(link, &mut rows, &searches, table, dot).await?;
             }
         }
 
@@ -224,6 +204,41 @@ impl RowsRead {
         };
         tables_of_first_row(reply, capabilities, format).is_some_and(|tables| tables.iter().any(is_read))
     }
+}
+
+/// Adds to `rows` those `searches` that concern `table`, if that is a schema and a name with their separator at the offset `dot`.
+async fn add_searches_of_table(
+    link: &mut Link,
+    rows: &mut TableUses,
+    searches: &BTreeSet<Search>,
+    table: &str,
+    dot: usize,
+) -> Result<(), End> {
+    let schema = &table[..dot];
+    let name = &table[dot + 1..];
+    let lowercase = name.to_lowercase();
+    for search in searches.iter().filter(|search| search.name == lowercase) {
+        let entry = match link.mysql.table(schema, name).await {
+            Ok(Some(entry)) => entry,
+            Ok(None) => continue,
+            Err(_) => {
+                // Without the table's definition, any of its rows counts.
+                rows.unresolved.push(table.to_owned());
+                continue;
+            }
+        };
+        let Ok(definition) = &entry.table else { continue };
+        let Some(restriction) = search.on(definition) else { continue };
+
+        // As in `RowsRead::of`, the condition is dropped unless the session may read its columns. That test is needed only if
+        // the table has global locks, since there is no wait to time otherwise.
+        let mut restricted = Restricted::new(&entry, restriction);
+        if link.resource.undecided.has_holders(&entry.name, None) {
+            limit_to_readable(link, &mut restricted).await?;
+        }
+        rows.add_search(restricted, search.row_use);
+    }
+    Ok(())
 }
 
 impl ReadVerdict {

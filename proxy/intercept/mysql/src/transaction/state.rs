@@ -68,14 +68,13 @@ impl Transaction {
     pub(crate) fn new(resource: &Arc<Resource>, id: u64) -> Self {
         let binding = Binding::new(resource.clone(), id);
         let reservations = resource.reservations(id);
-        let (writes, beginning, used) = Default::default();
         Self {
             binding,
             branch: None,
-            writes,
-            beginning,
+            writes: WriteSet::default(),
+            beginning: Beginning::default(),
             reservations,
-            used,
+            used: UsedTables::default(),
             isolation: resource.rules.isolation,
             sources: None,
             miss_check: None,
@@ -221,12 +220,12 @@ impl Transaction {
         }
         link.state.error_handled();
         let open = link.state.in_transaction();
-        // Find out whether the proxy's deadlock monitor has killed the statement. Without autocommit the first statement opens a
-        // transaction, which its error does not show.
-        if let Some(failure) =
-            link.server.interrupts.deadlock_handled().filter(|_| open || !link.state.autocommit())
-        {
-            // KILL QUERY undid only the statement. The server rolls back everything after its own deadlocks.
+
+        // Without autocommit the first statement opens a transaction, which its error does not show.
+        let may_be_open = open || !link.state.autocommit();
+        if let Some(failure) = link.server.interrupts.deadlock_handled().filter(|_| may_be_open) {
+            // The proxy's deadlock monitor has killed the statement, which has undone only that. The client expects a deadlock to
+            // roll back everything, as the server's own do.
             self.roll_back(link).await?;
             link.state.transaction_aborted(failure);
         } else if open && !link.is_open_after(code).await? {

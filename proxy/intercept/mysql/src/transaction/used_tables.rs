@@ -27,7 +27,9 @@ impl UsedTables {
     /// transaction the record starts anew. A lone BEGIN or SAVEPOINT is known to use none.
     pub(crate) fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
         self.any = in_transaction && (self.any || !self.is_current_known);
-        self.written.retain(|_| in_transaction);
+        if !in_transaction {
+            self.written.clear();
+        }
         let text = plan.session_text();
         self.is_current_known = starts_with(text, &["BEGIN", "START", "SAVEPOINT"]) && !text.contains(&b';');
     }

@@ -96,8 +96,10 @@ fn invalid_value(text: &[u8]) -> Option<String> {
     if variable.eq_ignore_ascii_case(SETTING.as_bytes()) {
         return Isolation::parse(SETTING, value).err();
     }
-    let waits = variable.eq_ignore_ascii_case(WAIT.as_bytes());
-    waits.then(|| lock_wait::read(WAIT, value).err()).flatten()
+    if variable.eq_ignore_ascii_case(WAIT.as_bytes()) {
+        return lock_wait::read(WAIT, value).err();
+    }
+    None
 }
 
 #[cfg(test)]

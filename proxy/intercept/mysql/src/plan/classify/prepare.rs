@@ -33,10 +33,11 @@ pub(crate) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
 
     // DEALLOCATE PREPARE, DROP PREPARE and XA PREPARE have the word, but define nothing. That counts only if no other statement
     // follows.
-    let ends =
+    let defines_nothing =
         ["DEALLOCATE", "DROP", "XA"].iter().any(|word| all.first().is_some_and(|t| t.is_word(text, word)));
-    let one = !all.iter().rev().skip_while(|t| t.is_punct(text, b';')).any(|t| t.is_punct(text, b';'));
-    ends && one || !all.iter().any(|t| t.is_word(text, "PREPARE"))
+    let is_semicolon = |token: &Token| token.is_punct(text, b';');
+    let is_one_statement = !all.iter().rev().skip_while(|token| is_semicolon(token)).any(is_semicolon);
+    (defines_nothing && is_one_statement) || !all.iter().any(|t| t.is_word(text, "PREPARE"))
 }
 
 /// The name in a PREPARE, and the statement if it is one string literal. `None`: even the name is unknown.

@@ -169,17 +169,19 @@ pub(crate) fn inspection(text: &[u8], open: bool) -> Inspection {
 
     // BEGIN and BEGIN WORK are this short. A longer text may be a compound statement.
     let begins = starts_with(text, &["BEGIN"]) && text.len() < 12;
+    let matters_only_after_writes =
+        starts_with(text, &RELEVANT_AFTER_WRITES) || begins || text.trim_ascii().is_empty();
+    let may_alter = creates && may_alter_existing_table(text);
+    if matters_only_after_writes && !open && !may_alter { Inspection::None } else { Inspection::Full }
+}
 
-    // Most CREATE statements touch no existing table. The exceptions are CREATE OR REPLACE, an index, a trigger and a foreign
-    // key.
+/// Whether a CREATE statement may touch an existing table: by CREATE OR REPLACE, or with an index, a trigger or a foreign key.
+fn may_alter_existing_table(text: &[u8]) -> bool {
     let alters = |w: &[u8]| {
         [&b"OR"[..], b"UNIQUE", b"INDEX", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word))
     };
     let words = skip_comments(text).split(u8::is_ascii_whitespace).filter(|w| !w.is_empty());
-    let may_alter = creates && (words.take(DEFINER).any(alters) || mentions(text, b"REFERENCES"));
-    let matters_only_after_writes =
-        starts_with(text, &RELEVANT_AFTER_WRITES) || begins || text.trim_ascii().is_empty();
-    if matters_only_after_writes && !open && !may_alter { Inspection::None } else { Inspection::Full }
+    words.take(DEFINER).any(alters) || mentions(text, b"REFERENCES")
 }
 
 /// Whether the statement defines a routine, whose body may contain semicolons.
