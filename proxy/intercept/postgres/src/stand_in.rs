@@ -28,9 +28,9 @@ use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result
 use atone_sql::postgres::{Class, Verb};
 
 /// Whether the client prepares this statement anew for each tag, and a stand-in can serve it. `name` is its name on the server.
-/// That must be empty, or a name of the proxy, under which named statements share one if they differ only in their tags
-/// (`link::shared`).
 fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
+    // A named statement with a tag has got a name of the proxy, and has lost its tag already (`link::shared`). The unnamed one
+    // still has its tag.
     let varies_only_by_tag = is_own_name(name) || (name.is_empty() && statement.has_removable_tag());
     varies_only_by_tag && statement.has_fixed_types() && statement.has_reusable_body() && link.uses_utf8()
 }
@@ -167,15 +167,17 @@ impl StandIn {
         }
         let columns = statement.plan.listed_columns()?;
 
+        // Take the stand-in from the session's cache, or name a new one.
         link.drop_outdated_statements();
-
-        // Take the stand-in from the session's cache, or name a new one. Then queue the Describe of the client's statement, the
-        // Parse of a new stand-in, and the Bind with the client's values. `before_use_of` first queues the client's own Parse, if
-        // the proxy has held that back. `wrapping_query` is the body with each result column in a record.
         let kept = link.statements.own.take(statement.body(), &statement.types, None);
         link.close_stale_statements();
+
+        // Describe the client's statement, to see whether the stand-in still fits it. `before_use_of` first queues the client's
+        // own Parse, if the proxy has held that back.
         link.before_use_of(&bind.statement);
         link.pipeline.describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::Withhold);
+
+        // Prepare a new stand-in, which is the body with each result column in a record. Then bind the client's values to it.
         if kept.is_new {
             let sql = wrapping_query(statement.body().trim_end_matches(';'), columns);
             link.pipeline.parse(&kept.name, sql.as_bytes(), &statement.types, ReplyAction::DropUnlessError);

@@ -32,6 +32,18 @@ impl From<ControlError<End>> for Stop {
     }
 }
 
+/// The client's error for a failed insert into one of the proxy's tables.
+fn failed_insert(table: &str, Fault { state, message, .. }: Fault) -> ClientError {
+    // These are serialization_failure, deadlock_detected and lock_not_available.
+    let kind = match state.as_bytes() {
+        b"40001" => ErrorKind::Retry,
+        b"40P01" => ErrorKind::Deadlock,
+        b"55P03" => ErrorKind::LockTimeout,
+        _ => ErrorKind::InvalidState,
+    };
+    ClientError::new(kind, format!("cannot insert into {table}: {message}"))
+}
+
 impl ControlSession for ControlCall<'_> {
     type End = End;
 
@@ -122,27 +134,21 @@ impl ControlSession for ControlCall<'_> {
             self.txn.announce_branch(&mut self.link.client, true);
         }
 
-        // Run the insert. Without an xid, it counts as an unchecked local write. It has returned a row (`kept`) if it has added
-        // one.
         let ran = self.link.query_with_sync(sql).await.map_err(|error| ControlError::End(error.into()))?;
-        let Some(FirstError { message: error, .. }) = ran.error else {
-            if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
-                // An unchecked write may hold an *admission*, its permission to write a table that is not enlisted. This one has
-                // none (`None`). The 0 says that no earlier ReadyForQuery is outstanding.
-                self.txn.unchecked.sent(None, 0);
-            }
-            return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));
-        };
-        let Fault { state, message, .. } = Fault::read(error.body());
+        if let Some(FirstError { message: error, .. }) = &ran.error {
+            return Err(failed_insert(table, Fault::read(error.body())).into());
+        }
 
-        // These are serialization_failure, deadlock_detected and lock_not_available.
-        let kind = match state.as_bytes() {
-            b"40001" => ErrorKind::Retry,
-            b"40P01" => ErrorKind::Deadlock,
-            b"55P03" => ErrorKind::LockTimeout,
-            _ => ErrorKind::InvalidState,
-        };
-        Err(ClientError::new(kind, format!("cannot insert into {table}: {message}")).into())
+        // Without an xid, the insert counts as an unchecked local write, after which the transaction cannot join. It needs no
+        // admission to a table, and no earlier ReadyForQuery is outstanding.
+        if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
+            let admission = None;
+            let earlier_readies = 0;
+            self.txn.unchecked.sent(admission, earlier_readies);
+        }
+
+        // The insert returns a row if it has added one.
+        Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()))
     }
 
     /// Rolls the open local transaction back. `ended(false)` says that no new block is chained to it.

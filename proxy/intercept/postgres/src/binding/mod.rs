@@ -14,4 +14,4 @@ pub(crate) mod trailing_tag;
 pub(crate) use control::{answer_bind, placeholder, run_control};
 pub(crate) use relayed::{Relaying, relaying, writes_unchecked};
 pub(crate) use secrets::without_secrets;
-pub(crate) use tags::{join_by_tag, note_refused, release_binding};
+pub(crate) use tags::{BindingEnds, join_by_tag, note_refused, release_binding};

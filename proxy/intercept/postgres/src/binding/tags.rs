@@ -37,18 +37,23 @@ use atone_sql::{
 };
 use std::borrow::Cow;
 
+/// When the binding of a local transaction ends. `join_by_tag` decides that for a message, and `release_binding` carries it out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BindingEnds {
+    /// After this message, even if a block is open then. The message has a COMMIT or ROLLBACK, so that block is a new one.
+    WithMessage,
+    /// Only when no transaction is open any more.
+    WhenIdle,
+}
+
 /// Joins the message's local transaction to a global one, if a tag calls for it. `about` has the statements of a Query or Parse,
 /// or the one that a Bind names.
-///
-/// The result is the `ends` of `release_binding`. It is true for the Execute of a COMMIT or ROLLBACK, and for some Queries that
-/// have one (see `join_query`). False does not prove that the transaction goes on, because `release_binding` also ends a binding
-/// when it finds no transaction open.
 pub(crate) async fn join_by_tag(
     link: &mut Link,
     txn: &mut Transaction,
     message: &Message,
     about: &Subject,
-) -> Result<bool, Stop> {
+) -> Result<BindingEnds, Stop> {
     let body = message.body();
 
     // `abort_reason` is set if the proxy itself has aborted the block.
@@ -84,11 +89,13 @@ pub(crate) async fn join_by_tag(
         // The statement has joined at its Bind. The first field of an Execute is the name of its portal.
         (b'E', _) => {
             let portal = fields(body).next().unwrap_or_default();
-            return Ok(link.portals.statement(portal).is_some_and(Statement::ends_transaction));
+            if link.portals.statement(portal).is_some_and(Statement::ends_transaction) {
+                return Ok(BindingEnds::WithMessage);
+            }
         }
         _ => {}
     }
-    Ok(false)
+    Ok(BindingEnds::WhenIdle)
 }
 
 /// Recognizes a write that has lost its tag on the way, and returns the start of the xid that it should have had.
@@ -117,13 +124,11 @@ async fn check_trace(link: &Link, txn: &mut Transaction, about: &Subject) -> Res
 
 /// Ends the binding of a local transaction that a message has ended. That is a binding for which `is_local()` holds: the local
 /// transaction has joined a global one, but the session has not. A binding of the whole session stays.
-///
-/// `ends` is what `join_by_tag` has returned for the message.
-pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, message_type: u8, ends: bool) {
+pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, message_type: u8, ends: BindingEnds) {
     // A failed block stays open until its ROLLBACK. `skips()` means that an earlier message of the batch has failed, so the
     // client's messages are skipped until its Sync. A skipped COMMIT or ROLLBACK has ended nothing.
     let has_block_failed = (link.block.is_explicit() && link.skips()) || link.block.has_failed();
-    let ends_block = ends && !has_block_failed;
+    let ends_block = ends == BindingEnds::WithMessage && !has_block_failed;
 
     // The client has no block, and nothing that has run still awaits a Sync.
     let ends_implicit_transaction =
@@ -223,14 +228,9 @@ async fn join_bind(
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
 
-    // A tag is `explicit` if it is given as `atone_xid`. Otherwise it came with a trace, which background work may inherit after
-    // the global transaction has committed. Such a late write is refused as a branch, so if possible it runs again as a local
-    // write. That is `RepeatableWrite`.
-    //
-    // `replay` keeps the messages of a batch so that they can run again. `will_keep` says that the Execute and the Sync have
-    // arrived behind this Bind, so the batch is only this write, and all of it will be kept.
-    let access = if !carried.explicit
-        && is_repeatable_write(link, txn, statement)
+    // For a second run, the proxy must keep the write's whole batch. A Bind is only its start, so the Execute and the Sync must
+    // have arrived behind it (`will_keep`).
+    let access = if may_repeat_as_local_write(link, txn, statement, carried)
         && link.replay.will_keep(link.client.arrived())
     {
         Access::RepeatableWrite
@@ -242,16 +242,19 @@ async fn join_bind(
     follow_tag(link, txn, tag::read(carried, &assigned)?, access).await
 }
 
-/// Follows the tag of a simple Query. Returns whether the binding ends with the Query, even if a block is open afterwards.
+/// Follows the tag of a simple Query. In a block that has joined a global transaction, the results are for example:
 ///
-/// That is so if the Query has a COMMIT or ROLLBACK, with two exceptions. A Query without an xid has no binding to end, unless
-/// its local transaction has joined earlier. And a comment's tag covers the whole text, so it also binds the new block in
-/// `COMMIT; BEGIN; … /*atone_xid='XID'*/`.
-async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Result<bool, Stop> {
+/// | Query | result | why |
+/// |---|---|---|
+/// | `UPDATE …` | `WhenIdle` | The block goes on. |
+/// | `COMMIT; BEGIN` | `WithMessage` | The new block has no xid. |
+/// | `COMMIT; BEGIN /*atone_xid='XID'*/` | `WhenIdle` | A comment tags the whole text, and so binds the new block too. |
+async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Result<BindingEnds, Stop> {
     let statements = &query.statements;
     let carried = query.carried();
-    if carried.tags.is_empty() && carried.settings.is_empty() && !txn.binding.is_local() {
-        return Ok(false);
+    let has_no_xid = carried.tags.is_empty() && carried.settings.is_empty() && !txn.binding.is_local();
+    if has_no_xid {
+        return Ok(BindingEnds::WhenIdle);
     }
     let end = statements.iter().position(|statement| statement.ends_transaction());
 
@@ -259,7 +262,7 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
     if statements.len() == 1
         && (link.block.has_failed() || matches!(statements[0].class(), Class::Rollback { .. }))
     {
-        return Ok(end.is_some());
+        return Ok(if end.is_some() { BindingEnds::WithMessage } else { BindingEnds::WhenIdle });
     }
     let assigned = assigned(carried, |_| None)?;
     let xid = tag::read(carried, &assigned)?;
@@ -289,32 +292,41 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
         }
     }
     let access = match &statements[..] {
-        [only] if !carried.explicit && is_repeatable_write(link, txn, only) => Access::RepeatableWrite,
+        [only] if may_repeat_as_local_write(link, txn, only, carried) => Access::RepeatableWrite,
         _ if entering.is_empty() => Access::Reads,
         _ => Access::Enters,
     };
     follow_tag(link, txn, xid, access).await?;
-    // A comment tags the whole text, and so any transaction that it begins.
-    Ok(end.is_some() && carried.tags.is_empty())
+    let has_comment_tag = !carried.tags.is_empty();
+    Ok(if end.is_some() && !has_comment_tag { BindingEnds::WithMessage } else { BindingEnds::WhenIdle })
 }
 
-/// Whether an autocommit write can be tried as a branch, and run again as a local write, without the client noticing.
+/// Whether a write may be tried as a branch at once, because it can run again as a local write if it turns out to be late.
 ///
-/// The write must have no RETURNING, because its rows might reach the client before a refusal. The session must have captured the
-/// table before, so that the attempt neither enlists it nor lacks a privilege.
-///
-/// Such a write need not ask the coordinator first whether its trace's transaction has committed. The shortcut is only for the
-/// mode AT. `may_prepare()` is true in the modes XA and auto, where the write may become an XA branch.
-fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+/// An xid that is not `explicit`, as `atone_xid` is, has come with a trace. Background work may inherit that trace, and write
+/// after the global transaction has committed. Such a *late write* must run as a local write. So the proxy would have to ask the
+/// coordinator for the transaction's status before each write with such an xid. It saves that request if it can repeat the write
+/// without the client noticing.
+fn may_repeat_as_local_write(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+    carried: &Carried,
+) -> bool {
+    if carried.explicit {
+        return false;
+    }
     let (Class::Write(write), [table]) = (statement.class(), statement.tables()) else { return false };
 
-    // `could_repeat` says that the batch so far has been kept, and that this statement may run twice. `awaits_sync` says that the
-    // batch has run something already. `targets.written` has the tables that the session has written or locked in a global
-    // transaction.
+    // The rows of a RETURNING might reach the client before the branch is refused.
     !write.returning
+        // The write autocommits, its messages have been kept, and a second run has no further effect.
         && link.replay.could_repeat(statement, &link.resource)
+        // Its batch has run nothing else.
         && !link.batch.awaits_sync()
+        // The mode is AT, so the attempt cannot become an XA branch.
         && !link.resource.backend.mode().may_prepare()
+        // The session has captured the table before, so the attempt neither enlists it nor lacks a privilege.
         && txn.targets.written.contains_key(table)
 }
 
@@ -324,23 +336,30 @@ fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) ->
 /// outside a global transaction: `writes` and `locks`. `Hidden::default()` means neither.
 fn enters(link: &Link, statement: &Statement) -> bool {
     // An advisory lock that lasts until the end of the transaction also gets a global lock, so even a read that takes one enters.
-    let must_enter = statement.plan.traits.takes_transaction_locks;
-    // Nothing can enter on a replica (`is_read_only`), so a call or a cursor WITH HOLD runs there as a local statement, unless it
-    // locks. That needs `checks_writes`, which says that the session's local writes are checked for global locks. If the row
-    // counters then show a write, its check fails.
-    let may_only_read = matches!(statement.class(), Class::Read | Class::Counted(_))
-        || statement.plan.definition.session_object == Some(SessionObject::HeldCursor);
-    if may_only_read && link.resource.backend.is_read_only() && link.settings.checks_writes {
-        return must_enter || link.effects_of(statement).reached.local.locks;
+    let takes_advisory_lock = statement.plan.traits.takes_transaction_locks;
+    if is_presumed_read_on_replica(link, statement) {
+        return takes_advisory_lock || link.effects_of(statement).reached.local.locks;
     }
     match statement.class() {
-        // A read enters if its functions or views may write or lock. `Counted` below is a statement whose writes only the
-        // server's row counters reveal, such as MERGE or CALL.
-        Class::Read => must_enter || link.effects_of(statement).reached.local != Hidden::default(),
+        // A read enters if its functions or views may write or lock.
+        Class::Read => takes_advisory_lock || link.effects_of(statement).reached.local != Hidden::default(),
+        // `Counted` is a statement whose writes only the server's row counters reveal, such as MERGE or CALL.
         class => {
             matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
         }
     }
+}
+
+/// Whether the statement is presumed to write nothing, because the server is a replica.
+///
+/// A replica refuses every statement that enters. That would hit many that only read, such as `SELECT f()` with an `f` that might
+/// write. So they run as local statements there. This is safe only if the session's local writes are checked (`checks_writes`):
+/// should the statement write after all, the server's row counters show that, and its check fails.
+fn is_presumed_read_on_replica(link: &Link, statement: &Statement) -> bool {
+    // `DECLARE … WITH HOLD` only reads, but has the class `Unsupported`, with which it would enter.
+    let is_held_cursor = statement.plan.definition.session_object == Some(SessionObject::HeldCursor);
+    let may_only_read = matches!(statement.class(), Class::Read | Class::Counted(_)) || is_held_cursor;
+    may_only_read && link.resource.backend.is_read_only() && link.settings.checks_writes
 }
 
 /// The xids that a statement assigns to `atone.xid`. `parameter(n)` gives the text of the Bind's parameter at the index `n`.

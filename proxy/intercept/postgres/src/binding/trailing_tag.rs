@@ -62,17 +62,18 @@ pub(crate) fn is_possible(link: &Link, txn: &Transaction, statement: &Statement,
 pub(crate) async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
     let mut seen = 0;
 
-    // `replay` keeps a batch that is a single write, and feeds it to the session again after a lock conflict. Meanwhile the
-    // client's socket has only later batches, whose tags must not be used. Nothing is searched then. A batch is kept only if it
-    // has one Execute, so it runs no later statement that could have the tag.
-    while !link.replay.is_pending() {
+    // After a lock conflict, the session may be running a kept batch again. The client's socket then has only later batches,
+    // whose tags must not be used. A kept batch has a single statement, so there is nothing to look for anyway.
+    if link.replay.is_pending() {
+        return Ok(None);
+    }
+    loop {
         match next(link, link.client.arrived(), seen) {
             Next::Tag(carried) => return Ok(Some(carried)),
             Next::Incomplete(at) if link.client.fill().await? => seen = at,
-            Next::Incomplete(_) | Next::Other => break,
+            Next::Incomplete(_) | Next::Other => return Ok(None),
         }
     }
-    Ok(None)
 }
 
 /// Searches the messages from offset `at` on, up to the end of the batch or of the local transaction.
@@ -108,7 +109,8 @@ fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
         // A tag beyond a BEGIN, COMMIT or ROLLBACK belongs to another transaction. COPY waits for the server before its Sync.
         if moves_block(text) || starts_with(text, "COPY") {
             return Next::Other;
-        } else if let Some(carried) = carried.filter(|carried| !carried.tags.is_empty()) {
+        }
+        if let Some(carried) = carried.filter(|carried| !carried.tags.is_empty()) {
             return Next::Tag(carried.into_owned());
         }
     }

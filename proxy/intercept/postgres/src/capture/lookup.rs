@@ -19,7 +19,7 @@ use crate::{
     results::record_results,
     round_trip::send_statements,
     statement::{Execution, Param, Statement},
-    transaction::{Prediction, Target, Transaction, may_be_plain, plain, readable},
+    transaction::{PredictedTable, Prediction, Target, Transaction, may_be_plain, plain, readable},
 };
 use atone_proxy_io::wire::postgres::text_at;
 
@@ -58,7 +58,7 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     if link.block.has_failed() || !may_be_plain(link, name) {
         return Ok(false);
     }
-    if let Some(plain) = txn.targets.get(name) {
+    if let Some(plain) = txn.targets.is_plain(name) {
         return Ok(plain);
     }
 
@@ -69,14 +69,17 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     link.pipeline.query(IS_PLAIN, &[Param::of_type_text(name)], 0, ReplyAction::Keep);
     let mut ran = txn.run_pipeline(link).await?;
 
-    // The error is the lookup's own unless it was forwarded, which shows that it belongs to a message of the client.
     match ran.error.clone() {
         None => link.observe(&mut ran),
+        // The lookup itself has failed, as for a schema that the client may not use. The client gets that error for its statement.
         Some(error) if !error.is_forwarded => {
             link.observe(&mut ran);
             link.fail(&error.message.frame);
         }
-        Some(_) => drop(record_results(link, txn, std::mem::take(&mut ran)).await?),
+        // A Parse or Bind of the client has failed before the lookup. That is handled as in any other round trip.
+        Some(_) => {
+            record_results(link, txn, std::mem::take(&mut ran)).await?;
+        }
     }
     link.proceed()?;
 
@@ -104,7 +107,7 @@ pub(crate) async fn is_readable(link: &mut Link, txn: &mut Transaction, name: &s
     if link.block.has_failed() || !may_be_plain(link, name) {
         return Ok(false);
     }
-    Ok(is_plain(link, txn, name).await? || txn.targets.number(name).is_some())
+    Ok(is_plain(link, txn, name).await? || txn.targets.oid_of(name).is_some())
 }
 
 /// Whether all tables of a locking read are plain, apart from any policies.
@@ -137,14 +140,16 @@ pub(crate) fn predict_plain(
 
     let rewind = rewind_for_prediction(link, txn)?;
 
-    // In a simple Query, only the last statement is predicted.
+    // In a simple Query, only the last statement is predicted, since nothing may be queued behind an unconfirmed write.
     let is_last = link.batch.sync_follows() || !link.batch.is_query();
     if !is_last || !may_be_plain(link, name) {
         return None;
     }
 
-    // The inner `None` means that the cache knows the name, but not as a plain table.
-    let Some(predicted_oid) = txn.targets.predict(name, execution, rewind)? else { return Some(false) };
+    let predicted_oid = match txn.targets.predict(name, execution, rewind)? {
+        PredictedTable::Plain(oid) => oid,
+        PredictedTable::NotPlain => return Some(false),
+    };
 
     // A real lookup would also read `atone.lock_wait`. Unless the session is known to set that, it is assumed to be unset.
     let sets_lock_wait = txn.targets.sets_lock_wait();

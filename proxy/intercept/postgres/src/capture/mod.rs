@@ -97,7 +97,7 @@ async fn returns_under_policies(
 ) -> Result<bool, Stop> {
     let statement = &execution.statement;
     let name = &statement.tables()[0];
-    let oid = txn.targets.guess(name).flatten();
+    let oid = txn.targets.guess(name).oid();
     let Some(entry) = entry_unless_locked(&link.resource, oid).await? else { return Ok(false) };
     let (Ok(table), Some(conditions)) = (&entry.table, statement.plan.conditions()) else { return Ok(false) };
 

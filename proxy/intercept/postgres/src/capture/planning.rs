@@ -33,7 +33,7 @@ pub(crate) fn withhold_bind(
         // be taken back and run again.
         Class::Write(_) => {
             // `Some(true)` says that the name is known to be a plain table, whose rows RETURNING can capture.
-            txn.checks_local_writes(link) && txn.targets.get(&statement.tables()[0]) == Some(true)
+            txn.checks_local_writes(link) && txn.targets.is_plain(&statement.tables()[0]) == Some(true)
         }
         _ => false,
     };

@@ -14,7 +14,7 @@
 
 use super::rewritten::Rewritten;
 use crate::{
-    link::{Link, Rewind, Stop},
+    link::{End, Link, Rewind, Stop},
     reserve::reserve,
     results::LockedRows,
     round_trip::{exchange, send},
@@ -56,10 +56,9 @@ impl<'a> RepeatableRead<'a> {
     pub(super) fn skipping(link: &mut Link, txn: &mut Transaction, read: Rewritten<'a>) -> Self {
         let rewind = txn.rewind(link, &read.execution.statement, SAVEPOINT);
 
-        // `rewind` is the way back, or the reason why there is none. `queue` gets it twice. The first time it sets the savepoint.
-        // The last argument is `Ok` if the read can run again. Otherwise it has the reason, which the client gets if the read
-        // meets a global lock.
-        read.queue(link, txn, rewind.ok(), rewind.map(drop));
+        // Without a way back the read cannot run again. If it then meets a global lock, the client gets the reason.
+        let rerun = rewind.map(|_| ());
+        read.queue(link, txn, rewind.ok(), rerun);
         Self { read, purpose: Purpose::Skipping, rewind: rewind.ok(), hold: None }
     }
 
@@ -125,27 +124,23 @@ impl<'a> RepeatableRead<'a> {
 
         match self.purpose {
             Purpose::Skipping => {
-                let impossible = |why: String| failure.clone().because(&why);
-                allowed.map_err(impossible)?;
-                let take_back = async {
-                    txn.take_back(link, rewind).await?;
-                    // The rollback to a savepoint is only queued, so it must be sent. That of an implicit transaction has run
-                    // already, and has queued Binds that restore its portals. Those are sent with the next run.
-                    if rewind == Rewind::Transaction { Ok(()) } else { send(link, txn).await }
-                };
-                Hold::during(&mut self.hold, Box::pin(take_back)).await?;
+                let cannot_skip = |why: String| failure.clone().because(&why);
+                allowed.map_err(cannot_skip)?;
+                Hold::during(&mut self.hold, Box::pin(free_row_locks(link, txn, rewind))).await?;
                 link.proceed()?;
+
+                // The service account locks the rows, so that the next run skips them.
                 let statement = &self.read.execution.statement;
-                hold_rows(&link.resource, statement, &rows, &mut self.hold).await.map_err(impossible)?;
+                hold_rows(&link.resource, statement, &rows, &mut self.hold).await.map_err(cannot_skip)?;
             }
             Purpose::Polling => {
                 txn.take_back(link, rewind).await?;
                 rewind.release(&mut link.pipeline);
                 send(link, txn).await?;
-                // Wait for the job without its row lock. The next run is the last, unless the queue is empty again, which `polls`
-                // says.
-                let polls = Box::pin(reserve(link, txn, self.read.execution)).await?.polls;
-                if !polls || allowed.is_err() {
+
+                // Wait for the job without its row lock. The next run is the last, unless the queue is empty again.
+                let is_empty_again = Box::pin(reserve(link, txn, self.read.execution)).await?.polls;
+                if !is_empty_again || allowed.is_err() {
                     self.rewind = None;
                 }
             }
@@ -159,6 +154,15 @@ impl<'a> RepeatableRead<'a> {
             hold.end().await;
         }
     }
+}
+
+/// Takes a run back, and waits until the server has done so.
+async fn free_row_locks(link: &mut Link, txn: &mut Transaction, rewind: Rewind) -> Result<(), End> {
+    txn.take_back(link, rewind).await?;
+
+    // The rollback to a savepoint is only queued, so it must be sent. That of an implicit transaction has run already, and has
+    // queued Binds that restore its portals. Those are sent with the next run.
+    if rewind == Rewind::Transaction { Ok(()) } else { send(link, txn).await }
 }
 
 /// Adds the rows to the hold, which is begun if there is none. The service account locks those that have no row lock. `Err` is

@@ -132,9 +132,8 @@ impl<'a> Rewritten<'a> {
         let statement = &execution.statement;
         let mut entries = Vec::with_capacity(statement.tables().len());
         for name in statement.tables() {
-            // `number` is the OID that the name last meant in this session. Without a catalog entry, the statement returns whole
-            // rows in place of their keys.
-            let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
+            // Without a catalog entry, the statement returns whole rows in place of their keys.
+            let entry = entry_of(&link.resource, txn.targets.oid_of(name)).await.ok().flatten();
 
             // The keys may include index expressions, which are returned only if any role may evaluate them.
             entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
@@ -221,14 +220,7 @@ impl<'a> Rewritten<'a> {
             link.pipeline.describe(&portal, capture);
         }
 
-        // A read that `suspends` is executed with the client's row limit, so that it locks only the rows requested. A write runs
-        // to completion. So does SKIP LOCKED with a limit above 1, since it can be repeated only for the whole result or its
-        // first row.
-        let suspends = match statement.class() {
-            Class::Locking(Some(locking)) if locking.skips => limit == 1,
-            Class::Locking(Some(_)) => limit > 0,
-            _ => false,
-        };
+        let suspends = self.may_suspend();
         link.pipeline.execute(&portal, if suspends { limit } else { 0 }, capture);
 
         // Close what is no longer needed.
@@ -245,7 +237,8 @@ impl<'a> Rewritten<'a> {
         // Queue the confirmation of its predicted table, and remember the statement until its reply arrives.
         let is_reused = !prepared.is_new && matches!(self.lifetime, Lifetime::Reused(_));
         let confirmation = self.predicted.as_ref().and_then(|predicted| {
-            let stamp_suffices = !prepared.is_new && self.may_lack_probe(link, is_reused);
+            // Only a statement that was prepared earlier returns a stamp that tells anything.
+            let stamp_suffices = !prepared.is_new && self.can_confirm_without_probe(link, is_reused);
             queue_confirmation(link, txn, &statement.tables()[0], predicted, stamp_suffices)
         });
         let entries = self.entries.clone();
@@ -258,13 +251,26 @@ impl<'a> Rewritten<'a> {
         });
     }
 
-    /// Whether no probe needs to be queued behind the statement. The risk is that the statement returns no row, and so no stamp.
-    /// `is_reused` says that it was prepared for an earlier statement with the same text.
-    fn may_lack_probe(&self, link: &Link, is_reused: bool) -> bool {
+    /// Whether the server gets the client's row limit, and so may leave the portal open. Otherwise the statement runs to its end,
+    /// and the proxy keeps the rows beyond the limit.
+    fn may_suspend(&self) -> bool {
+        match self.execution.statement.class() {
+            // SKIP LOCKED may have to be repeated, which is possible only for the whole result or for its first row.
+            Class::Locking(Some(locking)) if locking.skips => self.limit == 1,
+            // A read must lock only the rows that the client has asked for.
+            Class::Locking(Some(_)) => self.limit > 0,
+            // The server runs a write to its end anyway.
+            _ => false,
+        }
+    }
+
+    /// Whether the statement can do without a probe behind it, although it might return no row, and so no stamp. `is_reused` says
+    /// that it was prepared for an earlier statement with the same text.
+    fn can_confirm_without_probe(&self, link: &Link, is_reused: bool) -> bool {
         let execution = self.execution;
         match execution.statement.class() {
             // If the write is the last of its batch, a probe can still follow once it has returned no row. Otherwise the next
-            // statement may change what the name means.
+            // statement may change what the name means, so the write must be sure to return a row.
             Class::Write(write) => {
                 let skips_no_row = !execution.statement.plan.may_skip_inserts();
                 let always_returns_row = write.verb == Verb::Insert && write.values && skips_no_row;
@@ -411,10 +417,10 @@ async fn counted_for_local(
     };
     match knock_on {
         KnockOn::Nothing => {
-            // The write changes no other rows, but its table is still counted in two cases. One is a session that has set
-            // `atone.lock_wait`, because the queries for the counters also read that. The other is a table that may have deferred
-            // triggers. The proxy fires those early only in a counted transaction, which keeps their notices before the command
-            // tag.
+            // The write changes no other rows, but its table is still counted in two cases:
+            // * The session has set `atone.lock_wait`. The proxy must read that setting, and the queries for the counters do so.
+            // * The table may have deferred triggers. Their notices must precede the command tag, so the proxy must fire them
+            //   before the commit. It does that only in a counted transaction.
             let is_counted = txn.targets.sets_lock_wait()
                 || (!entry.as_postgres().self_contained && may_defer(resource).await);
             is_counted.then(|| CountedTables::Some([layout.oid].into()))

@@ -145,6 +145,35 @@ pub(crate) async fn commit_branch(
     Ok(Committed::Yes { reply, prepared_at })
 }
 
+/// Queues the inserts of the undo record. An XA branch takes its `marks` instead, and inserts an empty record.
+fn queue_undo_record(link: &mut Link, marks: &mut Marks, undo: &UndoRows<'_>) {
+    // A record without parts has no `INSERT_UNDO` that would make the commit durable.
+    if undo.parts.is_empty() {
+        link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
+    }
+    if undo.prepare.is_some() {
+        let mut values = std::mem::take(marks).into_params(undo.xid);
+        values.push(Some(undo.xid.to_string().into_bytes()));
+        values.push(Some(undo.branch.as_u64().to_be_bytes().to_vec()));
+        values.push(Some(link.resource.backend.account().user.clone().into_bytes()));
+        link.queue_prepared(&RECORD_XA_BRANCH, values, ReplyAction::Drop);
+        return;
+    }
+
+    // The parts go from the last to the first. Part 0 is the row for which an undo's guard row competes, and must be inserted
+    // last.
+    for (at, part) in undo.parts.iter().enumerate().rev() {
+        let values = vec![
+            Some(undo.xid.to_string().into_bytes()),
+            Some(undo.branch.as_u64().to_be_bytes().to_vec()),
+            Some((at as u16).to_be_bytes().to_vec()),
+            Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
+            Some(part.to_vec()),
+        ];
+        link.queue_prepared(INSERT_UNDO, values, ReplyAction::Drop);
+    }
+}
+
 impl Local for LocalCommit<'_> {
     type Specific = PostgresBranch;
 
@@ -205,8 +234,8 @@ impl Local for LocalCommit<'_> {
     /// Fails if the service account could not finish the transaction once it is prepared. The prepared transaction will belong to
     /// the current role.
     async fn check_finishable(&mut self) -> Result<(), CommitError> {
-        // The statement that marks the branch repeats this check, in case the session has set another role since. `AND CHAIN`
-        // always needs the query, for the isolation level.
+        // An earlier result may be reused, because `RECORD_XA_BRANCH` fails if the session has set an unsuitable role since.
+        // `AND CHAIN` always needs the query, for the isolation level.
         if self.link.has_finishable_role && !self.chains {
             return Ok(());
         }
@@ -233,31 +262,7 @@ impl Local for LocalCommit<'_> {
         let queued = self.link.pipeline.split();
         let link = &mut *self.link;
 
-        // Queue the undo record, or for an XA branch its marks and an empty record. A record without parts has no `INSERT` that
-        // would make the commit durable.
-        if undo.parts.is_empty() {
-            link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
-        }
-        if undo.prepare.is_some() {
-            let mut values = std::mem::take(&mut self.marks).into_params(undo.xid);
-            values.push(Some(undo.xid.to_string().into_bytes()));
-            values.push(Some(undo.branch.as_u64().to_be_bytes().to_vec()));
-            values.push(Some(link.resource.backend.account().user.clone().into_bytes()));
-            link.queue_prepared(&RECORD_XA_BRANCH, values, ReplyAction::Drop);
-        } else {
-            // The parts go from the last to the first. Part 0 is the row for which an undo's guard row competes, and must be
-            // inserted last.
-            for (at, part) in undo.parts.iter().enumerate().rev() {
-                let values = vec![
-                    Some(undo.xid.to_string().into_bytes()),
-                    Some(undo.branch.as_u64().to_be_bytes().to_vec()),
-                    Some((at as u16).to_be_bytes().to_vec()),
-                    Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
-                    Some(part.to_vec()),
-                ];
-                link.queue_prepared(INSERT_UNDO, values, ReplyAction::Drop);
-            }
-        }
+        queue_undo_record(link, &mut self.marks, undo);
 
         // Send that together with the COMMIT or PREPARE TRANSACTION.
         let mut pipeline = link.pipeline.split();
@@ -279,9 +284,9 @@ impl Local for LocalCommit<'_> {
             attempt = undone;
         }
 
-        // Count the proxy's new prepared statements as existing (`false`: no error). After an error, all of them are dropped
-        // below.
-        link.statements.own.answered(false);
+        // Count the proxy's new prepared statements as existing. After an error, all of them are dropped below anyway.
+        let has_failed = false;
+        link.statements.own.answered(has_failed);
         if matches!(attempt, CommitAttempt::Refused(_)) {
             // The error may mean that one of the proxy's own prepared statements no longer exists on the server, or that the role
             // has changed.

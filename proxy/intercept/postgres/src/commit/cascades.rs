@@ -58,7 +58,7 @@ struct Child {
     own: BTreeMap<Datum, Option<Captured>>,
     /// The keys of the rows that have been compared already. A row that several parents lead to must count only once.
     compared: BTreeSet<Datum>,
-    /// The keys of rows whose parent was deleted under ON DELETE CASCADE.
+    /// The keys of the *doomed* rows: those whose parent was deleted under ON DELETE CASCADE.
     doomed: BTreeSet<Datum>,
     /// The rows that differ from their last known state, parents first.
     changed: Vec<Changed>,
@@ -115,6 +115,41 @@ impl Child {
     }
 }
 
+/// The child tables that the cascade has reached.
+#[derive(Default)]
+struct Children {
+    by_name: BTreeMap<String, Child>,
+    /// Their names in the order in which they were reached, so parents come first.
+    order: Vec<String>,
+}
+
+impl Children {
+    /// The state of a child table, which is added when it is first reached. `None` if its rows cannot be followed.
+    async fn get_or_add(
+        &mut self,
+        link: &mut Link,
+        entry: &Arc<Entry>,
+        branch: &Branch,
+        after: &AfterImages,
+    ) -> Result<Option<&mut Child>, CommitError> {
+        match self.by_name.entry(entry.name.clone()) {
+            btree_map::Entry::Occupied(known) if known.get().entry.table == entry.table => {
+                Ok(Some(known.into_mut()))
+            }
+            // The rows of one table name would have two different descriptions, and could not be compared.
+            btree_map::Entry::Occupied(_) => Ok(None),
+            btree_map::Entry::Vacant(place) => {
+                let Some(child) = Child::new(entry, branch, after) else { return Ok(None) };
+
+                // `follow` reads the table in the client's transaction, which a query without the right to do so would abort.
+                check_readable(link, std::slice::from_ref(entry)).await?;
+                self.order.push(entry.name.clone());
+                Ok(Some(place.insert(child)))
+            }
+        }
+    }
+}
+
 /// The rows that the branch's statements have updated or deleted, in tables that are the parent of a cascading foreign key.
 fn first_level(branch: &Branch, after: &AfterImages) -> Level {
     let mut level = Level::new();
@@ -167,10 +202,7 @@ pub(crate) async fn follow_cascades(
     branch: &mut Branch,
     after: &mut AfterImages,
 ) -> Result<bool, CommitError> {
-    let mut children = BTreeMap::<String, Child>::new();
-
-    // The names of `children` in the order in which the cascade has reached them, so parents come first.
-    let mut order = Vec::new();
+    let mut children = Children::default();
 
     // Follow the foreign keys one level at a time. The changed children of one level are the parents of the next.
     let mut level = first_level(branch, after);
@@ -183,29 +215,14 @@ pub(crate) async fn follow_cascades(
                     continue;
                 }
 
-                // Look up the child table.
+                // Look up the child table. Without unexplained changes, it has no cascaded rows.
                 let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
-
-                // A table without unexplained changes has no cascaded rows.
                 let Some(entry) = entry.filter(|entry| branch.specific.unexplained.contains_key(&entry.name))
                 else {
                     continue;
                 };
-                let child = match children.entry(entry.name.clone()) {
-                    btree_map::Entry::Occupied(known) if known.get().entry.table == entry.table => {
-                        known.into_mut()
-                    }
-                    // The rows of one table name would have two different descriptions, and could not be compared.
-                    btree_map::Entry::Occupied(_) => return Ok(false),
-                    btree_map::Entry::Vacant(place) => {
-                        let Some(child) = Child::new(&entry, branch, after) else { return Ok(false) };
-
-                        // `follow` reads the table in the client's transaction, which a query without the right to do so would
-                        // abort.
-                        check_readable(link, std::slice::from_ref(&entry)).await?;
-                        order.push(entry.name.clone());
-                        place.insert(child)
-                    }
+                let Some(child) = children.get_or_add(link, &entry, branch, after).await? else {
+                    return Ok(false);
                 };
                 let found = follow(link, backend, &parent, parents, reference, child).await?;
                 if !found.is_empty() && !entry.cascades.is_empty() {
@@ -217,12 +234,12 @@ pub(crate) async fn follow_cascades(
 
     // The rows that were found must add up to the changes that the server has counted.
     for (name, counted) in &branch.specific.unexplained {
-        let is_explained = children.get(name).is_some_and(|child| child.explains(*counted));
+        let is_explained = children.by_name.get(name).is_some_and(|child| child.explains(*counted));
         if !is_explained {
             return Ok(false);
         }
     }
-    add(branch, after, order.iter().filter_map(|name| children.remove(name)));
+    add(branch, after, children.order.iter().filter_map(|name| children.by_name.remove(name)));
     if branch.bytes > BRANCH_BYTES {
         return Err(CommitError::TooLarge);
     }
@@ -264,7 +281,7 @@ async fn follow(
         child.doom_own(&parent.name, &gone);
     }
 
-    // Compare those with what the client's transaction sees.
+    // Compare those with what the client's transaction sees. A row that another parent has led to already is left out.
     known.retain(|row| child.compared.insert(row.key.bytes.clone()));
     let mut current = current(link, backend, &child.entry, &known).await?;
     let mut changed = Vec::new();
@@ -309,8 +326,11 @@ async fn current(
 
 /// Adds the changed children to the branch's changes, and their current images to `after`.
 ///
-/// They go to the start, the deepest first. The undo runs backwards, and so restores each parent before its children. One of the
-/// branch's own rows goes to the end instead, since the cascade must follow the branch's earlier change of it.
+/// The undo runs backwards, and must restore each parent before its children. So the children go to the start, the deepest
+/// first. For example, `[order]` becomes `[notes of the lines, lines, order]`.
+///
+/// One of the branch's own rows goes to the end instead. The cascade came after the branch's own change of that row, and must be
+/// undone before it.
 fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
     let mut at_start = Vec::new();
     for Child { entry, own, changed, .. } in children {

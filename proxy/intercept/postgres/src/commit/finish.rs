@@ -58,7 +58,7 @@ pub(crate) async fn finish(
     mut pipeline: Pipeline,
     commit: Option<&[u8]>,
 ) -> io::Result<CommitAttempt> {
-    let in_block = link.block.is_internal();
+    let is_internal_block = link.block.is_internal();
 
     // If the client's Sync comes next, it goes out with the `COMMIT`, which saves a round trip.
     let syncs_early = commit.is_some() && link.may_sync_early();
@@ -70,7 +70,7 @@ pub(crate) async fn finish(
             if link.batch.ends_in_query() {
                 pipeline.query_nothing();
             }
-            if in_block {
+            if is_internal_block {
                 pipeline.command("COMMIT", ReplyAction::DropUnlessError);
             }
         }
@@ -88,7 +88,11 @@ pub(crate) async fn finish(
     let committed = ran.ending.is_some();
 
     // A `COMMIT` shows the commit by its tag. A Sync shows it by the status idle, and an internal block needs the tag as well.
-    let done = if commit.is_some() { committed } else { ran.ready == Some(IDLE) && (committed || !in_block) };
+    let done = if commit.is_some() {
+        committed
+    } else {
+        ran.ready == Some(IDLE) && (committed || !is_internal_block)
+    };
     Ok(attempt(link, ran, done, reply))
 }
 

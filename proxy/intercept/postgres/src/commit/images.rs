@@ -55,8 +55,8 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
         }
     }
 
-    // Find the before images. If they show that a trigger or cascade has changed a key, that table must be searched. The returned
-    // old values of the other tables are then no longer trusted, so repeat the step.
+    // Find the before images. If they show that a trigger or cascade has changed a key, that table must be searched. The step is
+    // then repeated, because `find_before_images` trusts returned old values only while no table needs a search.
     let sources = loop {
         drop_uncaptured(branch, &mut after);
         let sources = find_before_images(link, backend, branch).await?;
@@ -64,8 +64,9 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
         branch.specific.uncaptured.insert(name);
     };
 
-    // Build the changes. `after` so far has only the rows whose keys were updated, and those are kept.
-    let moved = std::mem::replace(&mut after, replay(branch, sources)?);
+    // Build the changes and their after images. Then add those that `collapse` has found, which are usually far fewer.
+    let moved = after;
+    let mut after = replay(branch, sources)?;
     for (id, row) in moved {
         after.entry(id).or_insert(row);
     }
@@ -162,9 +163,10 @@ async fn find_before_images(
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let mut seen =
         HashSet::with_capacity_and_hasher(branch.changes.len(), foldhash::fast::RandomState::default());
-    // `all_returned`: the statements have returned every change. Only then, and only in a self-contained table, are the old
-    // values from the first statement on a row taken as its before image. For all other rows, `wanted` collects the keys to read,
-    // by table.
+
+    // The old values that the first statement on a row has returned are its before image, unless a trigger or cascade has changed
+    // the row even earlier. That is ruled out if the statements have returned every change, and the table is self-contained. For
+    // all other rows, `wanted` collects the keys to read, by table.
     let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
 
     for change in returned_changes(branch) {
@@ -179,7 +181,20 @@ async fn find_before_images(
         }
     }
 
+    images.fetched = fetch_before_images(link, backend, branch, wanted).await?;
+    Ok(images)
+}
+
+/// Has the service account read the committed versions of these rows, which are given by table index and key.
+async fn fetch_before_images(
+    link: &mut Link,
+    backend: &Postgres,
+    branch: &Branch,
+    wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>>,
+) -> Result<ImagesByKey, CommitError> {
+    let mut fetched = ImagesByKey::default();
     let mut bytes = 0;
+
     // A `Charge` is a part of the proxy's memory budget. The branch's own charge covers before images of the size of its after
     // images, so this one takes only the bytes beyond that. It counts 0 rows, since the branch has been charged for them.
     let mut memory = Charge::default();
@@ -195,10 +210,10 @@ async fn find_before_images(
             memory
                 .raise_to(for_images(0, bytes.saturating_sub(branch.bytes)))
                 .map_err(|_| CommitError::OutOfMemory)?;
-            images.fetched.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
+            fetched.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
         }
     }
-    Ok(images)
+    Ok(fetched)
 }
 
 /// The first table in which an updated or deleted row has no before image, because a trigger or cascade has changed its key. For
@@ -207,6 +222,7 @@ async fn find_before_images(
 ///
 /// Only tables with triggers or unexplained changes are examined. All their before images are in `fetched`.
 fn table_with_changed_key(branch: &Branch, fetched: &ImagesByKey) -> Option<String> {
+    // For each table and key, whether the row exists after the statements so far.
     let mut exists = BTreeMap::new();
     for change in returned_changes(branch) {
         let entry = &branch.tables[change.table];
@@ -221,8 +237,8 @@ fn table_with_changed_key(branch: &Branch, fetched: &ImagesByKey) -> Option<Stri
             .insert((change.table, key), !change.is_deleted)
             .unwrap_or_else(|| fetched.contains_key(&(change.table, key.clone())));
 
-        // A row that was updated and not inserted must have existed. For a deleted row, a missing image counts as a changed key
-        // only if the table has unexplained changes.
+        // A row that was updated and not inserted must have existed. A DELETE returns the row as it has found it, which no trigger
+        // can alter. So its key can have changed only by an earlier write that no statement has returned.
         let must_have_existed = if change.is_deleted { is_unexplained } else { !change.may_be_inserted };
         if must_have_existed && !existed {
             return Some(entry.name.clone());

@@ -15,16 +15,17 @@ use std::collections::BTreeMap;
 /// Replaces the returned rows of the table `name` with their net changes. It adds the rows' last states to `after`. Returns
 /// false, and changes nothing, unless every old value is known.
 pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
-    // `at` is the table's index in `branch.tables`, once one of its rows has been met.
+    // The table's index in `branch.tables`, once one of its rows has been met.
     let mut at = None;
-    // Each current row, with the index of the before image that it came from.
-    let mut now: BTreeMap<Datum, (Captured, Option<usize>)> = BTreeMap::new();
+    // The first state of each row that existed before the branch.
     let mut before: Vec<Captured> = Vec::new();
-    let mut arriving: Vec<(Captured, Option<usize>)> = Vec::new();
-    let mut current = 0;
+    // The latest state of each row, by its key.
+    let mut now: BTreeMap<Datum, Captured> = BTreeMap::new();
+    // The rows of `current_statement`, which have not taken their keys in `now` yet.
+    let mut arriving: Vec<Captured> = Vec::new();
+    let mut current_statement = 0;
 
-    // Follow each row through the statements. `arriving` has the rows of the statement `current`, which have not taken their keys
-    // yet.
+    // Follow each row through the statements.
     for change in &branch.changes {
         let Change::Returned { table, row, gone, old, statement, .. } = change else { continue };
         if branch.tables[*table].name != name {
@@ -38,26 +39,26 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
         // A deleted row is returned with its old values.
         let old = if *gone { Some(row) } else { old.row() };
         at = Some(*table);
-        // All rows of one statement leave their old keys before any takes its new key.
-        if *statement != current {
-            now.extend(arriving.drain(..).map(|(row, from)| (row.key.bytes.clone(), (row, from))));
-            current = *statement;
+
+        // All rows of one statement leave their old keys before any takes its new key. `SET id = id + 1` may move row 1 to key 2
+        // and row 2 to key 3, and the second must not be mistaken for the first.
+        if *statement != current_statement {
+            now.extend(arriving.drain(..).map(|row| (row.key.bytes.clone(), row)));
+            current_statement = *statement;
         }
 
-        // An old row that is in `now` is the result of an earlier statement. Any other is a first state. An inserted row has no
-        // `old`.
-        let from = old.and_then(|old| match now.remove(&old.key.bytes) {
-            Some((_, from)) => from,
-            None => {
+        // The row leaves its old key. An inserted row has none.
+        if let Some(old) = old {
+            let was_written_earlier = now.remove(&old.key.bytes).is_some();
+            if !was_written_earlier {
                 before.push(old.clone());
-                Some(before.len() - 1)
             }
-        });
+        }
         if !gone {
-            arriving.push((row.clone(), from));
+            arriving.push(row.clone());
         }
     }
-    now.extend(arriving.drain(..).map(|(row, from)| (row.key.bytes.clone(), (row, from))));
+    now.extend(arriving.drain(..).map(|row| (row.key.bytes.clone(), row)));
 
     // Replace the returned rows with the difference between the first and the last state.
     let Some(at) = at else { return true };
@@ -66,10 +67,14 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
     branch
         .changes
         .retain(|change| !matches!(change, Change::Returned { table, .. } if tables[*table].name == name));
-    let made: Vec<Captured> = now.into_values().map(|(row, _)| row).collect();
+    let made: Vec<Captured> = now.into_values().collect();
 
     // `net` takes the created rows, the old rows at their keys, and the removed rows. Every row in `before` has been updated or
     // deleted, so that list serves as both of the last two.
+    //
+    // In the example, `before` has key 1 and `made` has key 3. `net` pairs them as a move if they share a value that foreign keys
+    // may reference, or else if all their non-key columns are equal. Any GENERATED ALWAYS identity value must be equal too.
+    // Otherwise it gives a deletion of key 1 and an insert of key 3, whose undo restores the same row.
     record(branch, at, net(&table, &made, before.clone(), before));
     after.extend(made.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));
     true

@@ -6,8 +6,8 @@
 
 use super::queries::query_one;
 use crate::{catalog::backend_of, link::Link, transaction::LargeObjectWrites};
-use atone_proxy_branch::CommitError;
-use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_branch::{CommitError, resource::Resource};
+use atone_proxy_io::wire::postgres::{Rows, text_at};
 use atone_undo_log::images::postgres::search::{has_own_transaction, is_own_row};
 
 /// New objects usually have the greatest OIDs. Other sessions may have created this many since.
@@ -39,32 +39,8 @@ pub(crate) async fn created_large_objects(
     let newest = backend_of(&resource).newest_transaction().await.map_err(CommitError::Backend)?;
     let service = &resource.backend.account().user;
 
-    // Find the new objects, each with its number of pages if the counters must be compared with that. 262144 is `INV_READ`, a
-    // seek to the end (2) gives the size, and a page holds a quarter of a block.
-    let pages = match writes.counted_pages {
-        0 => "0",
-        _ => {
-            "pg_catalog.ceil(pg_catalog.lo_lseek64(pg_catalog.lo_open(t.oid, 262144), 0, 2) * 4.0 \
-             / pg_catalog.current_setting('block_size')::pg_catalog.int4)"
-        }
-    };
-    let mut rows = Vec::new();
-
-    // `writes.created` is the most objects that the transaction can have created. Look among the newest objects first, and among
-    // all if fewer than that are found. The columns are the OID, the owner, whether the service account has the owner's rights,
-    // and the number of pages.
-    for limit in [(writes.created + NEWEST).to_string(), "ALL".to_owned()] {
-        let sql = format!(
-            "SELECT t.oid, pg_catalog.pg_get_userbyid(t.lomowner), pg_catalog.pg_has_role($1::pg_catalog.name, t.lomowner, 'USAGE'), \
-             {pages} FROM (SELECT xmin, oid, lomowner FROM pg_catalog.pg_largeobject_metadata ORDER BY oid DESC LIMIT {limit}) t \
-             WHERE {}",
-            is_own_row(newest)
-        );
-        rows = query_one(link, &sql, &[service], &[]).await?;
-        if rows.len() as u64 >= writes.created {
-            break;
-        }
-    }
+    // The undo must be allowed to delete the new objects.
+    let rows = find_new_objects(link, writes, newest, service).await?;
     if let Some(row) = rows.iter().find(|row| text_at(row, 2) != Some("t")) {
         let owner = text_at(row, 1).unwrap_or_default();
         return refused(format!(
@@ -85,17 +61,63 @@ pub(crate) async fn created_large_objects(
         return changes_existing();
     }
 
-    // A write that starts within a page overwrites that page, also in a new object. The service account sees only the pages of
-    // the objects that existed before. `removers` gives the ids of the open or aborted transactions that have replaced one of
-    // those pages. This transaction must not be among them. `has_own_transaction` is the SQL condition that it is, so the query
-    // returns no row in that case.
-    if writes.has_overwritten_page {
-        let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
-        let removers = backend_of(&resource).removers(&pages).await.map_err(CommitError::Backend)?;
-        let sql = format!("SELECT 1 WHERE NOT {}", has_own_transaction(newest));
-        if query_one(link, &sql, &[&removers], &[]).await?.is_empty() {
-            return changes_existing();
-        }
+    // A write that starts within a page overwrites that page, also in a new object. So the counters cannot tell whose page it was.
+    if writes.has_overwritten_page && has_replaced_committed_page(link, &resource, newest).await? {
+        return changes_existing();
     }
     Ok(created)
+}
+
+/// One row for each object that the transaction has created. The columns are:
+///
+/// 0. The OID.
+/// 1. The owner.
+/// 2. Whether the account `service` has the owner's rights.
+/// 3. The number of pages, or 0 if the counters have shown none to compare it with.
+async fn find_new_objects(
+    link: &mut Link,
+    writes: &LargeObjectWrites,
+    newest: u64,
+    service: &str,
+) -> Result<Rows, CommitError> {
+    // 262144 is `INV_READ`, a seek to the end (2) gives the size, and a page holds a quarter of a block.
+    let pages = match writes.counted_pages {
+        0 => "0",
+        _ => {
+            "pg_catalog.ceil(pg_catalog.lo_lseek64(pg_catalog.lo_open(t.oid, 262144), 0, 2) * 4.0 \
+             / pg_catalog.current_setting('block_size')::pg_catalog.int4)"
+        }
+    };
+
+    // `writes.created` is the most objects that the transaction can have created. Look among the newest objects first, and among
+    // all if fewer than that are found.
+    let mut rows = Vec::new();
+    for limit in [(writes.created + NEWEST).to_string(), "ALL".to_owned()] {
+        let sql = format!(
+            "SELECT t.oid, pg_catalog.pg_get_userbyid(t.lomowner), pg_catalog.pg_has_role($1::pg_catalog.name, t.lomowner, 'USAGE'), \
+             {pages} FROM (SELECT xmin, oid, lomowner FROM pg_catalog.pg_largeobject_metadata ORDER BY oid DESC LIMIT {limit}) t \
+             WHERE {}",
+            is_own_row(newest)
+        );
+        rows = query_one(link, &sql, &[service], &[]).await?;
+        if rows.len() as u64 >= writes.created {
+            break;
+        }
+    }
+    Ok(rows)
+}
+
+/// Whether the transaction has overwritten a page of an object that existed before it.
+async fn has_replaced_committed_page(
+    link: &mut Link,
+    resource: &Resource,
+    newest: u64,
+) -> Result<bool, CommitError> {
+    // The service account sees only the committed pages. It lists the open or aborted transactions that have replaced one.
+    let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
+    let removers = backend_of(resource).removers(&pages).await.map_err(CommitError::Backend)?;
+
+    // The query returns no row if the client's transaction is among them.
+    let sql = format!("SELECT 1 WHERE NOT {}", has_own_transaction(newest));
+    Ok(query_one(link, &sql, &[&removers], &[]).await?.is_empty())
 }

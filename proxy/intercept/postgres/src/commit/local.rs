@@ -100,63 +100,73 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
         check_tables(link, txn, &branch.specific.altered_tables).await?;
     }
 
-    // Check the tables whose written rows are not known. Usually they have no global lock at all. If the statements that named
-    // their rows by key account for all changes of a table, it is checked by those keys and not as a whole.
+    // A table is no longer uncaptured if the statements that named their rows by key account for all its changes. It is then
+    // checked by those keys.
     let keys_from_statements = txn.writes.named.explain(branch);
+
+    // Check the remaining uncaptured tables as a whole. Usually they have no global lock at all.
     let tables =
         Tables { written: branch.specific.uncaptured.clone(), referred: branch.specific.referred.clone() };
-    let mut whole_tables = LockRequest::tables(tables);
+    let whole_tables = LockRequest::tables(tables);
     let wait = link.lock_wait();
-    let mut after = None;
 
     // Ask without waiting. A *refusal* is the coordinator's answer that a key is locked. Any other error fails the commit.
+    let mut after = None;
     if let Err(error) = txn.lock_check(link).await_free(whole_tables.clone(), Duration::ZERO).await {
         if !error.is_refusal() {
             return Err(error.into());
         }
-        // Some keys of these tables are locked. Find out whether they belong to the written rows. `evidence` has what is known of
-        // the writes, such as the server's counts of removed rows. The search adds its changes to `branch`, and their after
-        // images to `found`.
-        let mut found = AfterImages::default();
-        let evidence = Evidence::of(branch);
-        let only_inserts =
-            branch.specific.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
-        let is_for_undo = false;
-        match search_tables(link, branch, &mut found, evidence, is_for_undo).await {
-            Ok(()) => {
-                // The search result replaces the returned rows of these tables.
-                let is_searched =
-                    |table: &usize| branch.specific.uncaptured.contains(&branch.tables[*table].name);
-                branch
-                    .changes
-                    .retain(|change| !matches!(change, Change::Returned { table, .. } if is_searched(table)));
-                after = Some(found);
-            }
-            Err(
-                CommitError::Unsearchable(..)
-                | CommitError::TooLarge
-                | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
-            ) => {
-                // The rows cannot be found: a table cannot be searched, too many rows have changed, or the service account cannot
-                // compute their keys. So wait for the whole tables.
-                //
-                // The server's unique indexes keep two inserts of one value apart. An insert can only harm an undo by taking a
-                // value that a branch has freed. So there is no conflict if both this transaction and the undecided branches have
-                // only inserted into these tables.
-                if only_inserts && link.resource.undecided.are_all_inserts(&whole_tables.tables.written).await
-                {
-                    whole_tables.tables.written.clear();
-                }
-                txn.lock_check(link).await_free(whole_tables, wait).await?;
-            }
-            Err(error) => return Err(error),
-        }
+        after = find_rows_or_await_tables(link, txn, branch, whole_tables, wait).await?;
     }
 
     // Wait for the keys of the written rows.
     let mut wanted = LockRequest { locks: locks_of(branch, after.as_ref()), ..LockRequest::default() };
     wanted.locks.extend(&keys_from_statements);
     Ok(txn.lock_check(link).await_free(wanted, wait).await?)
+}
+
+/// Handles uncaptured tables in which some keys have global locks. Those keys may not belong to the written rows, so this searches
+/// for the rows, adds them to `branch` and returns their after images. If they cannot be found, it waits until the whole tables
+/// are free, and returns `None`.
+async fn find_rows_or_await_tables(
+    link: &mut Link,
+    txn: &Transaction,
+    branch: &mut Branch,
+    mut whole_tables: LockRequest,
+    wait: Duration,
+) -> Result<Option<AfterImages>, CommitError> {
+    // `evidence` has what is known of the writes, such as the server's counts of removed rows.
+    let mut after = AfterImages::default();
+    let evidence = Evidence::of(branch);
+    let only_inserts = branch.specific.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
+    let is_for_undo = false;
+    match search_tables(link, branch, &mut after, evidence, is_for_undo).await {
+        Ok(()) => {
+            // The search result replaces the returned rows of these tables.
+            let is_searched =
+                |table: &usize| branch.specific.uncaptured.contains(&branch.tables[*table].name);
+            branch
+                .changes
+                .retain(|change| !matches!(change, Change::Returned { table, .. } if is_searched(table)));
+            Ok(Some(after))
+        }
+        // A table cannot be searched, too many rows have changed, or the service account cannot compute their keys.
+        Err(
+            CommitError::Unsearchable(..)
+            | CommitError::TooLarge
+            | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
+        ) => {
+            // The server's unique indexes keep two inserts of one value apart. An insert can only harm an undo by taking a value
+            // that a branch has freed. So there is no conflict if both this transaction and the undecided branches have only
+            // inserted into these tables.
+            if only_inserts && link.resource.undecided.are_all_inserts(&whole_tables.tables.written).await {
+                whole_tables.tables.written.clear();
+            }
+            txn.lock_check(link).await_free(whole_tables, wait).await?;
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may
@@ -182,7 +192,8 @@ async fn check_tables(
     txn.await_tables(link, names("named").await?, wait).await?;
     let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
 
-    // DDL has really run. So a routine with DDL, which otherwise waits for its turn only now and then, does so at its next call.
+    // A routine may contain DDL that it rarely runs, so not each of its calls waits in the queue for DDL. These exclusive locks
+    // show that DDL has really run, so the next call of such a routine waits again.
     if !written.is_empty() {
         resource.ddl.tables_changed();
     }

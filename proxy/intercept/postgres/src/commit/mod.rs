@@ -48,7 +48,7 @@ pub(crate) async fn commit_writes(
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
     // The client's last statement is over, so the deadlock monitor must no longer interrupt it.
-    link.pipeline.close_gate().await;
+    link.pipeline.forbid_interrupt().await;
     // Hold back the client's cancel requests too, since they would hit the proxy's own statements.
     let _suspended = link.server.cancellable.suspend().await;
 
@@ -93,7 +93,10 @@ pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bo
     // database has deferrable triggers at all.
     let is_counted = expects_counts(link, txn);
     let is_branch = txn.binding.is_bound() && txn.writes.may_have_written() && !link.block.has_failed();
-    if is_counted && always || (is_counted || is_branch) && may_defer(&link.resource).await {
+    if !is_counted && !is_branch {
+        return;
+    }
+    if (is_counted && always) || may_defer(&link.resource).await {
         // The client sees the reply only if it is an error, and then as the reply to its COMMIT.
         link.pipeline.command("SET CONSTRAINTS ALL IMMEDIATE", ReplyAction::Commits);
     }

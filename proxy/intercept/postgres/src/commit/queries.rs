@@ -94,12 +94,15 @@ pub(crate) async fn check_readable(
     entries: &[Arc<Entry>],
 ) -> Result<Visibility, CommitError> {
     let row = query_one(link, FIRST, &[&oids(entries)], entries).await?.pop().unwrap_or_default();
-    let Some(closed) = text_at(&row, 2) else {
-        let isolation = text_at(&row, 0).unwrap_or_default().to_owned();
-        return Ok(Visibility { isolation, has_row_security: text_at(&row, 3) == Some("t") });
-    };
-    let why = format!("the account may not read {closed} (grant it SELECT)");
-    Err(CommitError::Unsearchable(entries.first().map_or_else(String::new, |e| e.name.clone()), why))
+    if let Some(unreadable) = text_at(&row, 2) {
+        let why = format!("the account may not read {unreadable} (grant it SELECT)");
+        return Err(CommitError::Unsearchable(
+            entries.first().map_or_else(String::new, |e| e.name.clone()),
+            why,
+        ));
+    }
+    let isolation = text_at(&row, 0).unwrap_or_default().to_owned();
+    Ok(Visibility { isolation, has_row_security: text_at(&row, 3) == Some("t") })
 }
 
 /// Decodes rows whose first column is a whole table row in the server's binary format (`record_send`), in hexadecimal. The

@@ -18,7 +18,10 @@ use atone_proxy_branch::{AfterImages, Change, CommitError};
 use atone_proxy_database::UndoStatement;
 use atone_proxy_database::{BackendError, Entry, Postgres};
 use atone_sql::table::{Captured, Row, Table};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// How the service account gets to restore rows without the server's foreign key checks.
 const GRANT: &str = "run GRANT SET ON PARAMETER session_replication_role TO the service account";
@@ -32,37 +35,16 @@ pub(crate) async fn check_restorable(
     let mut orphans = BTreeSet::new();
     for (at, entry) in branch.tables.iter().enumerate() {
         let refused = |why: String| Err(CommitError::Unrestorable(entry.name.clone(), why));
-
-        // The old rows must pass the constraints that were added with NOT VALID.
         let rows = restored(branch, after, at);
-        if !rows.is_empty() && entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.unvalidated) {
-            let images: Vec<_> =
-                rows.iter().map(|row| (&row.before.row, row.after.map(|after| &after.row))).collect();
-            if let Some(constraint) =
-                backend.violated(entry, &images, &branch.environment).await.map_err(CommitError::Backend)?
-            {
-                return refused(format!(
-                    "an old row violates the NOT VALID constraint {constraint}; correct it outside a global transaction"
-                ));
-            }
-        }
 
-        // The table's own expressions must work in the undo's session.
-        if entry.depends_on_session() {
-            // The undo passes through every version of a row, also of one that the branch has inserted. A table without a key is
-            // checked even without before images: the undo of an INSERT plans a query, which may run the code of the table's
-            // indexes.
-            let changes = branch.changes.iter().filter(|change| change.table() == at);
-            let images = Vec::from_iter(changes.filter_map(Change::before_image).map(|image| &image.row));
-            let is_keyless = entry.table.as_ref().is_ok_and(Table::is_keyless);
-            if (!images.is_empty() || is_keyless)
-                && let Some(why) = backend
-                    .unrestorable(entry, &images, &branch.environment)
-                    .await
-                    .map_err(CommitError::Backend)?
-            {
-                return refused(why);
-            }
+        // The server must accept the old rows at all.
+        if let Some(constraint) = violated_constraint(backend, branch, entry, &rows).await? {
+            return refused(format!(
+                "an old row violates the NOT VALID constraint {constraint}; correct it outside a global transaction"
+            ));
+        }
+        if let Some(why) = failure_in_undo_session(backend, branch, at).await? {
+            return refused(why);
         }
 
         // A table that is not plain must pass a rehearsal.
@@ -93,7 +75,8 @@ pub(crate) async fn check_restorable(
         }
 
         // To undo a swap of unique values, one row is deleted for a moment. The foreign keys that reference it allow that only if
-        // their checks can be turned off. This is tested for `uncaptured` tables, whose net changes a search has found.
+        // their checks can be turned off. This concerns an `uncaptured` table, of which a search has found only the net changes.
+        // The steps by which the branch made the swap are lost there, so the undo cannot retrace them.
         if entry.suppressible_foreign_keys.is_none()
             && swaps_unique_values(entry, &rows)
             && branch.specific.uncaptured.contains(&entry.name)
@@ -105,6 +88,46 @@ pub(crate) async fn check_restorable(
     }
     branch.orphans = orphans;
     Ok(())
+}
+
+/// The name of a constraint that was added with NOT VALID, and that one of the old rows violates.
+async fn violated_constraint(
+    backend: &Postgres,
+    branch: &Branch,
+    entry: &Arc<Entry>,
+    rows: &[RestoredRow<'_>],
+) -> Result<Option<String>, CommitError> {
+    if rows.is_empty() || !entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.unvalidated) {
+        return Ok(None);
+    }
+    let images: Vec<_> =
+        rows.iter().map(|row| (&row.before.row, row.after.map(|after| &after.row))).collect();
+    backend.violated(entry, &images, &branch.environment).await.map_err(CommitError::Backend)
+}
+
+/// Why the table's own expressions, such as a CHECK that reads a setting, would fail in the undo's session. `table` is its index
+/// in `branch.tables`.
+async fn failure_in_undo_session(
+    backend: &Postgres,
+    branch: &Branch,
+    table: usize,
+) -> Result<Option<String>, CommitError> {
+    let entry = &branch.tables[table];
+    if !entry.depends_on_session() {
+        return Ok(None);
+    }
+
+    // The undo passes through every version of a row, also of one that the branch has inserted.
+    let changes = branch.changes.iter().filter(|change| change.table() == table);
+    let images = Vec::from_iter(changes.filter_map(Change::before_image).map(|image| &image.row));
+
+    // A table without a key is checked even without before images: the undo of an INSERT plans a query, which may run the code
+    // of the table's indexes.
+    let is_keyless = entry.table.as_ref().is_ok_and(Table::is_keyless);
+    if images.is_empty() && !is_keyless {
+        return Ok(None);
+    }
+    backend.unrestorable(entry, &images, &branch.environment).await.map_err(CommitError::Backend)
 }
 
 /// Tries the undo of a table that is not plain. `table` is its index in `branch.tables`, and `rows` are the rows that the undo
@@ -142,7 +165,8 @@ async fn rehearse(
         }
     }
 
-    // `images` has every version of a row that the undo sends to the server, also those from within the branch.
+    // `images` has every version of a row that the undo sends to the server, also those from within the branch. `before_branch`
+    // has only the versions that remain after the undo.
     let before_branch = Vec::from_iter(rows.iter().map(|row| &row.before.row));
     let rehearsed = backend
         .rehearse(&branch.tables[table], &images, &before_branch, &statements, &branch.environment)

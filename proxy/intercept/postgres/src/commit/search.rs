@@ -91,29 +91,8 @@ pub(crate) async fn search_tables(
     let xmin_bound = xmin_bound.map_err(CommitError::Backend)?;
     let mut search = Search { link, backend, xmin_bound, visibility: visibility? };
 
-    // The rows of one table may lead to those of another, so the near guess is repeated while it succeeds somewhere. The same is
-    // then done with the far guess.
-    let mut found = Vec::new();
-    let mut range = NEAR;
-    while !unsolved.is_empty() {
-        let mut has_solved_any = false;
-        for (name, parts) in std::mem::take(&mut unsolved) {
-            if let Some(changes) = search.guess(&name, &parts, &mut evidence, range).await? {
-                found.extend(changes);
-                has_solved_any = true;
-            } else {
-                unsolved.insert(name, parts);
-            }
-        }
-        if !has_solved_any {
-            if range.rows == FAR.rows {
-                break;
-            }
-            range = FAR;
-        }
-    }
-
-    // Scan the tables whose rows no guess has found.
+    // Guess, and then scan the tables whose rows no guess has found.
+    let mut found = search.guess_all(&mut unsolved, &mut evidence).await?;
     found.extend(search.scan(&Vec::from_iter(unsolved.into_values().flatten()), needs_images).await?);
 
     // Add the rows to the branch, within its limits.
@@ -139,6 +118,33 @@ pub(crate) async fn search_tables(
 }
 
 impl Search<'_> {
+    /// Guesses the changes of all `unsolved` tables, and removes those tables for which that succeeds.
+    ///
+    /// The rows of one table may lead to those of another, as an order leads to its lines. So the near guess is repeated while it
+    /// succeeds for any table. The same is then done with the far guess.
+    async fn guess_all(
+        &mut self,
+        unsolved: &mut BTreeMap<String, Vec<Arc<Entry>>>,
+        evidence: &mut Evidence,
+    ) -> Result<Vec<Found>, CommitError> {
+        let mut found = Vec::new();
+        for range in [NEAR, FAR] {
+            let mut has_solved_any = true;
+            while has_solved_any {
+                has_solved_any = false;
+                for (name, parts) in std::mem::take(unsolved) {
+                    if let Some(changes) = self.guess(&name, &parts, evidence, range).await? {
+                        found.extend(changes);
+                        has_solved_any = true;
+                    } else {
+                        unsolved.insert(name, parts);
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
     /// Looks where the changes of a table probably are. `parts` are its written partitions, or else the table itself. Returns the
     /// changes, or `None` unless they are all that the server has counted.
     async fn guess(
@@ -175,8 +181,8 @@ impl Search<'_> {
         }
         let has_key = !table_of(&parts[0])?.is_keyless();
 
-        // `seen` counts the versions that the found rows account for. It gives zero if they lack a row that a statement has
-        // returned.
+        // `seen` counts the versions that the found rows account for. If they lack a row that a statement has returned, the guess
+        // is certainly incomplete, and the count is zero.
         let seen = |found: &[Found]| {
             let created = Vec::from_iter(found.iter().flat_map(|part| &part.created));
             let replaced =

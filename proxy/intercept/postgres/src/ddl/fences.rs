@@ -32,7 +32,7 @@ use crate::{
     statement::{Need, Statement, Subject},
     transaction::Transaction,
 };
-use atone_proxy_branch::ClientError;
+use atone_proxy_branch::{ClientError, resource::Resource};
 use atone_proxy_database::{Follow, Reach};
 use atone_proxy_io::wire::postgres::{Message, Rows, text_at};
 use atone_proxy_isolation::{ddl_queue::raise_fence, fence::Fence, server_wait::WaitKind};
@@ -95,6 +95,8 @@ impl Fences {
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.path = None;
         }
+
+        // A `ROLLBACK TO` may take earlier DDL back, together with its table locks.
         let statements = about.statements();
         let rolls_back_to = || statements.first().is_some_and(|first| first.plan.traits.rolls_back_to);
         if self.turns.any() && runs && rolls_back_to() {
@@ -118,7 +120,8 @@ impl Fences {
         }
         let needs = fences_needed(link, statements);
         if !needs.is_empty() || statements.iter().any(|statement| may_have_ddl(link, statement)) {
-            // `ends()` counts the transactions that the client has ended before this message.
+            // `ends()` counts the transactions that the client has ended before this message. In `COMMIT; BEGIN; ALTER TABLE …`
+            // the COMMIT counts too, so that `lift` does not take it for the end of the ALTER's transaction.
             self.raised_after = link.block.ends() + ends_before_last_fenced(link, statements);
         }
 
@@ -174,15 +177,7 @@ impl Fences {
             return Ok(());
         }
 
-        // Query the search path. These statements must be first in their pipeline, so the query gets its own Sync. It runs only
-        // where that Sync ends nothing of the client's: no message is queued or awaits a Sync, and no portal may be open.
-        let sync_ends_nothing = begins_batch
-            && !link.batch.awaits_sync()
-            && !link.batch.has_unknown_portals()
-            && link.pipeline.is_empty();
-        if sync_ends_nothing {
-            self.path = first_value(&link.query_with_sync(PATH).await?.kept);
-        }
+        self.query_path_if_harmless(link, begins_batch).await?;
         if !runs {
             return Ok(());
         }
@@ -195,15 +190,7 @@ impl Fences {
         };
         let mut reach = backend.reach(text, path.as_deref(), follow).await?;
         if is_procedure && txn.writes.may_have_written() {
-            // The procedure also commits the earlier writes of its pipeline, so the fence must cover their tables. The row
-            // counters add those that no statement has returned rows of (`uncaptured`). `referred` are the tables that their
-            // foreign keys reference.
-            check_counters(link, txn).await?;
-            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
-                branch.tables.iter().for_each(|entry| tables.whole(entry));
-                tables.written.extend(branch.specific.uncaptured.iter().cloned());
-                tables.referred.extend(branch.specific.referred.iter().cloned());
-            }
+            add_earlier_writes(link, txn, &mut reach).await?;
         }
 
         let is_up_already = self.standing.iter().any(|standing| standing.reach == reach);
@@ -211,14 +198,39 @@ impl Fences {
             return Ok(());
         }
 
-        // DDL waits for its turn. Anything else gets a fence directly. The session may wait in a query on the server, and the
-        // first call keeps that query out of the statement's own batch.
+        self.wait_and_raise(link, &resource, need, reach).await
+    }
+
+    /// Queries the search path with a Sync of its own, because a statement that needs a fence must be first in its pipeline.
+    ///
+    /// It does nothing if that Sync could end something of the client's: a message is queued or awaits a Sync, or a portal may be
+    /// open.
+    async fn query_path_if_harmless(&mut self, link: &mut Link, begins_batch: bool) -> Result<(), Stop> {
+        let sync_ends_nothing = begins_batch
+            && !link.batch.awaits_sync()
+            && !link.batch.has_unknown_portals()
+            && link.pipeline.is_empty();
+        if sync_ends_nothing {
+            self.path = first_value(&link.query_with_sync(PATH).await?.kept);
+        }
+        Ok(())
+    }
+
+    /// Takes a turn for DDL on known tables. For anything else, it raises a fence around `reach`.
+    async fn wait_and_raise(
+        &mut self,
+        link: &mut Link,
+        resource: &Resource,
+        need: Need,
+        reach: Reach,
+    ) -> Result<(), Stop> {
+        // The session may spend the wait in a query on the server. That query must stay out of the statement's own batch.
         link.server.waits.next_statement_must_be_first();
         let wait = link.lock_wait();
         match (need, reach) {
             (Need::Turn | Need::Fence(Follow::Parts | Follow::Schemas), Reach::Tables(tables)) => {
                 let wanted = Wanted {
-                    family: backend.family_named(&tables.written).await?,
+                    family: backend_of(resource).family_named(&tables.written).await?,
                     kind: if need == Need::Turn { Kind::Online } else { Kind::ChangesParts },
                     is_alone: !link.block.is_explicit(),
                     reaches_further: false,
@@ -266,6 +278,19 @@ impl Fences {
     }
 }
 
+/// Widens a procedure's reach by the earlier writes of its pipeline, which its COMMIT commits too.
+async fn add_earlier_writes(link: &mut Link, txn: &mut Transaction, reach: &mut Reach) -> Result<(), Stop> {
+    // The row counters reveal the tables that no statement has returned rows of (`uncaptured`). `referred` are the tables that
+    // their foreign keys reference.
+    check_counters(link, txn).await?;
+    if let (Reach::Tables(tables), Some(branch)) = (reach, &txn.writes.branch) {
+        branch.tables.iter().for_each(|entry| tables.whole(entry));
+        tables.written.extend(branch.specific.uncaptured.iter().cloned());
+        tables.referred.extend(branch.specific.referred.iter().cloned());
+    }
+    Ok(())
+}
+
 /// The fences that the statements of one message need.
 fn fences_needed(link: &Link, statements: &[Arc<Statement>]) -> Vec<Need> {
     let mut needs = Vec::new();
@@ -300,7 +325,7 @@ fn first_value(results: &[Rows]) -> Option<String> {
 /// transaction may have changed it.
 async fn path_within(link: &mut Link, txn: &mut Transaction) -> Result<Option<String>, End> {
     if link.settings.major() >= 18 {
-        if txn.targets.have_moved() {
+        if txn.targets.may_have_changed_names() {
             return Ok(None);
         }
         return Ok(link.settings.get("search_path").map(str::to_owned));

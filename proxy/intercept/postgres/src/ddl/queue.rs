@@ -70,7 +70,8 @@ impl Found {
     /// may be any tables.
     fn add(&mut self, nested: &NestedDdl) {
         self.relations.extend(nested.relations.iter().cloned());
-        (self.is_additive, self.reaches_further) = (false, true);
+        self.is_additive = false;
+        self.reaches_further = true;
         self.is_computed |= nested.reaches_further;
     }
 }
@@ -112,7 +113,9 @@ pub(crate) async fn queue_ddl(
     }
 
     // The wait is limited by the session's timeout for global locks and by its statement timeout.
-    let wait = timeouts(link, txn, place).await.map(|(lock, statement)| lock.min(statement))?;
+    let (lock_wait, statement_timeout) = timeouts(link, txn, place).await?;
+    let wait = lock_wait.min(statement_timeout);
+
     // The *family* is the tables with their neighbours. If it cannot be read, it is empty, and only the check at commit protects
     // the tables. `is_alone` says that no other statement shares the DDL's transaction.
     let family = backend_of(&resource).family_of(&oids).await.unwrap_or_default();

@@ -107,6 +107,8 @@ impl Turns {
     ) -> Result<(), CallError> {
         self.close_database(session, &wanted, wait).await;
         let Wanted { family: Family { mut tables, children, .. }, kind, is_alone, .. } = wanted;
+
+        // Leave out the tables that an earlier statement of the transaction has fenced.
         for (_, earlier) in &self.taken {
             if let Some(Reach::Tables(fenced)) = earlier.fenced() {
                 tables.retain(|table| !fenced.written.contains(table));
@@ -155,16 +157,20 @@ impl Turns {
 
     /// Closes the database for a statement that may be followed by others, or whose tables are not all known.
     async fn close_database(&mut self, session: DdlSession<'_>, wanted: &Wanted, wait: Duration) {
-        // A first closure is due if statements may follow, or if the DDL may lock tables that it does not name. A later one is
-        // due once the earlier one has reopened, unless this DDL is additive.
         let is_due = match &self.database {
-            Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
+            // A first closure is due if statements may follow, or if the DDL may lock tables that it does not name.
             None => !wanted.is_alone || wanted.reaches_further,
+            // The earlier closure was brief, and new global transactions may have begun since. Additive DDL need not wait for
+            // their undo records.
+            Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
         };
-        let resource = session.resource;
+        if !is_due {
+            return;
+        }
 
         // Known tables that no global transaction uses need no closure.
-        if !is_due || !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
+        let resource = session.resource;
+        if !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
             return;
         }
 

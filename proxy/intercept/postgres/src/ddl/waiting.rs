@@ -39,13 +39,14 @@ pub(crate) async fn await_ddl(
     let tag = message.tag;
     let body = message.body();
 
-    // There is nothing to wait for if no table is closed, or if an earlier error keeps the statement from running (`can_run`). A
-    // read outside a block does not wait either. `tag` is the message's type byte.
-    if link.resource.ddl.closed.is_empty()
-        || !matches!(tag, b'Q' | b'P' | b'B')
-        || !link.can_run()
-        || !(link.block.is_explicit() || link.statements.may_write(about, body))
-    {
+    // There is nothing to wait for if no table is closed, or if an earlier error keeps the statement from running.
+    let is_query_parse_or_bind = matches!(tag, b'Q' | b'P' | b'B');
+    if link.resource.ddl.closed.is_empty() || !is_query_parse_or_bind || !link.can_run() {
+        return Ok(());
+    }
+
+    // A read outside a block releases its table lock at once.
+    if !link.block.is_explicit() && !link.statements.may_write(about, body) {
         return Ok(());
     }
 
@@ -79,21 +80,11 @@ async fn await_tables(
     xid: Xid,
     mentioned: Vec<Mentioned>,
 ) -> Result<(), Stop> {
-    // A name with its schema is taken to mean that table. The client's session resolves any other, by a query of the proxy.
-    // `place` is the server's transaction state, which that query needs. `locked_as` gives a table's name in lock keys.
-    let mut tables = Vec::new();
+    // `place` is the server's transaction state, which the proxy's queries need.
     let place = Place::before_message(link);
+    let mut tables = Vec::new();
     for one in mentioned {
-        let is_meant = one.is_qualified
-            || match resolve_name(link, txn, place, &quote(one.parts().1)).await? {
-                Some(oid) => backend_of(&link.resource)
-                    .locked_as(&[oid])
-                    .await
-                    .unwrap_or_default()
-                    .contains(&one.table),
-                None => false,
-            };
-        if is_meant {
+        if is_meant(link, txn, place, &one).await? {
             tables.push(one);
         }
     }
@@ -126,4 +117,23 @@ async fn await_tables(
     // From here on the transaction uses these tables, so later DDL waits for it.
     txn.reservations.enter_tables(xid, keys);
     Ok(())
+}
+
+/// Whether a name in the statement means the closed table. One with its schema is taken to. The client's session resolves any
+/// other.
+async fn is_meant(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    mentioned: &Mentioned,
+) -> Result<bool, Stop> {
+    if mentioned.is_qualified {
+        return Ok(true);
+    }
+    let (_schema, name) = mentioned.parts();
+    let Some(oid) = resolve_name(link, txn, place, &quote(name)).await? else { return Ok(false) };
+
+    // If the catalog fails, the name counts as that of another table, and the statement does not wait.
+    let names_in_lock_keys = backend_of(&link.resource).locked_as(&[oid]).await.unwrap_or_default();
+    Ok(names_in_lock_keys.contains(&mentioned.table))
 }

@@ -55,22 +55,7 @@ pub(crate) async fn run_commit(
         return end_refused(link, txn).await;
     }
 
-    // Complete the write set: fire deferred triggers, and read the row counters. A transaction that should only have read gets
-    // the *proof* instead, a query that fails if it has written and that goes out with the `COMMIT`.
-    count_what_is_deferred(link, txn).await;
-    if !queue_proof(link, txn) {
-        // `true` fires the deferred triggers even if the catalog shows none.
-        fire_deferred(link, txn, true).await;
-
-        // Both arms compare the row counters with the captured rows. `check_before` leaves the Parse and Bind of the `COMMIT`
-        // queued if there is nothing to compare. That suits a transaction that cannot become an XA branch: a local one, or any
-        // with `mode = "at"`.
-        match txn.checks_local_writes(link) || !link.resource.backend.mode().may_prepare() {
-            true => check_before(link, txn).await?,
-            // An XA branch does not run the client's `COMMIT`, so its Parse and Bind must not stay queued.
-            false => check_counters(link, txn).await?,
-        }
-    }
+    complete_write_set(link, txn).await?;
 
     // Commit, through phase one or the lock check if the transaction has written.
     if !link.skips() {
@@ -94,6 +79,24 @@ pub(crate) async fn run_commit(
     if link.recovery.commit_skipped() { end_refused(link, txn).await } else { Ok(()) }
 }
 
+/// Makes all writes known before a COMMIT: fires the deferred triggers, and compares the row counters with the captured rows.
+async fn complete_write_set(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    count_what_is_deferred(link, txn).await;
+
+    // A transaction that should only have read gets the *proof* instead, a query that fails if it has written and that goes out
+    // with the `COMMIT`.
+    if queue_proof(link, txn) {
+        return Ok(());
+    }
+    let even_if_catalog_shows_none = true;
+    fire_deferred(link, txn, even_if_catalog_shows_none).await;
+
+    // If there is nothing to compare, `check_before` leaves the Parse and Bind of the `COMMIT` queued, which saves a round trip.
+    // An XA branch never runs the client's `COMMIT`, so they must be sent now.
+    let may_become_xa_branch = !txn.checks_local_writes(link) && link.resource.backend.mode().may_prepare();
+    if may_become_xa_branch { check_counters(link, txn).await } else { check_before(link, txn).await }
+}
+
 /// Relays the COMMIT of a transaction that has written nothing, or has failed. The server's COMMIT or ROLLBACK tag is passed on.
 async fn commit_unwritten(
     link: &mut Link,
@@ -108,13 +111,12 @@ async fn commit_unwritten(
     // `named` has the local writes that name their rows by key, but cannot return them.
     txn.writes.named = Default::default();
     if !link.skips() {
-        match link.block.has_failed() {
-            true => txn.binding.open_branch.roll_back(&mut link.client),
-            false => {
-                // `None` says that the transaction has committed without a branch.
-                txn.binding.write_log.note_commit(None);
-                txn.binding.open_branch.complete();
-            }
+        if link.block.has_failed() {
+            txn.binding.open_branch.roll_back(&mut link.client);
+        } else {
+            // `None` says that the transaction has committed without a branch.
+            txn.binding.write_log.note_commit(None);
+            txn.binding.open_branch.complete();
         }
         link.block.ended(chain);
         link.portals.transaction_ended();
@@ -215,14 +217,13 @@ pub(crate) async fn run_savepoint(
     frame: &[u8],
     follows: impl FnOnce(&mut Branch),
 ) -> Result<(), Stop> {
-    // The session is outside a global transaction, its writes are checked for global locks, and it has a baseline or has queued
-    // one.
     if txn.checks_local_writes(link) && expects_counts(link, txn) {
-        // Local writes are never refused, so the counts can be read after the statement.
+        // The comparison does not refuse local writes. So the statement need not wait for it, and both take one round trip.
         queue_counts(link, txn);
         link.pipeline.pass(frame, Expected::Execute);
         send_last(link, txn).await?;
     } else {
+        // In a global transaction the comparison may fail, and the savepoint must then not be set.
         check_before(link, txn).await?;
         link.proceed()?;
         link.pipeline.pass(frame, Expected::Execute);

@@ -58,8 +58,9 @@ impl MultiStatement {
         // `stretch` has the statements up to the next one that controls the transaction.
         let (stretch, end) =
             rest.split_at(rest.iter().position(|one| one.controls_block()).unwrap_or(rest.len()));
-        // `prepares` says that the stretch ends in PREPARE TRANSACTION, and that its writes are checked local ones. In a global
-        // transaction PREPARE TRANSACTION is refused, and the earlier statements are rolled back.
+
+        // A PREPARE TRANSACTION at its end needs a block, but only for checked local writes. In a global transaction it is
+        // refused, and the earlier statements are rolled back.
         let prepares =
             txn.checks_local_writes(link) && end.first().is_some_and(|end| end.prepares_transaction());
         if prepares {
@@ -71,7 +72,8 @@ impl MultiStatement {
             Class::Begin if link.block.is_internal() => send(link, txn).await?,
             Class::Rollback { chain: false } => roll_back_without_block(link, txn).await?,
             Class::Commit { chain: false } => {
-                return commit_without_block(link, txn).await.map(|()| Step::Done);
+                commit_without_block(link, txn).await?;
+                return Ok(Step::Done);
             }
 
             // The server refuses savepoints and `AND CHAIN` in an implicit block.
@@ -80,7 +82,8 @@ impl MultiStatement {
             | Class::Release(_)
             | Class::Rollback { .. }
             | Class::Commit { .. } => {
-                return out_of_block(link, txn, &next.text).await.map(|()| Step::Done);
+                out_of_block(link, txn, &next.text).await?;
+                return Ok(Step::Done);
             }
             // The `PREPARE TRANSACTION` itself comes next. It gets the saved notice, and the block counts as the client's.
             _ if prepares && stretch.is_empty() => {
@@ -93,7 +96,8 @@ impl MultiStatement {
             _ if stretch.iter().any(|one| needs_block(one)) => link.ensure_block(),
             _ => {}
         }
-        link.proceed().map(|()| Step::Run)
+        link.proceed()?;
+        Ok(Step::Run)
     }
 
     /// Opens a block for statements that end in PREPARE TRANSACTION without a BEGIN. The server prepares those, with a notice that
@@ -108,10 +112,13 @@ impl MultiStatement {
         // statements of a pipeline have left a transaction open, because provoking the notice would commit them.
         if !link.batch.is_implicit() && txn.writes.branch.is_none() {
             let at = link.reply.bytes.len();
-            provoke_notice(link, false).await?;
+            let forwards_completion = false;
+            provoke_notice(link, forwards_completion).await?;
             self.notice = link.reply.bytes.split_off(at);
         }
-        link.proceed().map(|()| link.ensure_block())
+        link.proceed()?;
+        link.ensure_block();
+        Ok(())
     }
 }
 
@@ -151,19 +158,24 @@ async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<
     link.pipeline.close(b'S', &name);
     send(link, txn).await?;
     link.proceed()?;
-    Ok(provoke_notice(link, true).await?)
+    let forwards_completion = true;
+    Ok(provoke_notice(link, forwards_completion).await?)
 }
 
 /// Makes the server send the notice "there is no transaction in progress", by a COMMIT that is the second of two statements. The
 /// notice names the place in the server's source code that has raised it, so it must come from a multi-statement query. With
-/// `tagged`, the client also gets the CommandComplete of that COMMIT.
-async fn provoke_notice(link: &mut Link, tagged: bool) -> Result<(), End> {
-    // The closure selects the messages to forward: only the second CommandComplete (`C`), which is that of the `COMMIT`.
-    let mut is_first = true;
-    link.simple_query(&format!("{NOTHING};COMMIT"), |tag| {
-        tag == b'C' && !std::mem::take(&mut is_first) && tagged
-    })
-    .await
+/// `forwards_completion`, the client also gets the CommandComplete of that COMMIT.
+async fn provoke_notice(link: &mut Link, forwards_completion: bool) -> Result<(), End> {
+    // Of the results, only the second CommandComplete (`C`) may be forwarded, which is that of the `COMMIT`.
+    let mut completions = 0;
+    let forwards = |tag| {
+        if tag != b'C' {
+            return false;
+        }
+        completions += 1;
+        completions > 1 && forwards_completion
+    };
+    link.simple_query(&format!("{NOTHING};COMMIT"), forwards).await
 }
 
 /// Runs a statement that the server refuses outside a block, in the simple protocol, so that the error names the same place in

@@ -57,7 +57,8 @@ pub(crate) fn refuse_statement(
     if execution.is_simple() {
         link.pipeline.parse_query(execution.statement.sent());
     }
-    admit_statement(link, &execution.statement).and(Err(ClientError::unsupported(what).into()))
+    admit_statement(link, &execution.statement)?;
+    Err(ClientError::unsupported(what).into())
 }
 
 /// Queues the Execute of a statement. `watch` says how its writes are found.
@@ -106,8 +107,12 @@ pub(crate) async fn run_watched(
         txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
     }
     txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
+
     // The client sends the rows of a COPY next, so the queue must run now.
-    if *statement.class() == Class::Counted(Counted::Copy) { Ok(send(link, txn).await?) } else { Ok(()) }
+    if *statement.class() == Class::Counted(Counted::Copy) {
+        send(link, txn).await?;
+    }
+    Ok(())
 }
 
 /// Records the cursor that a statement declares. `locks` says that the cursor's query locks rows. If the statement may change
@@ -147,22 +152,9 @@ async fn prepare_counted(
         enlist_targets(&link.resource, &txn.targets, statement).await;
     }
     txn.show_statement(statement);
-    // In a block the server refuses a procedure's own COMMIT.
-    let may_commit = *how == Counted::Procedure && !link.block.is_open();
     match how {
-        // The session may write only under an xid, and the procedure's own commit would come before that check.
-        _ if may_commit && !is_global && link.settings.requires_xid => {
-            return Err(ClientError::xid_required(None).into());
-        }
-        // Where XA is allowed (`may_prepare`), the procedure runs in a block of the proxy, so that it cannot commit. Otherwise it
-        // is refused.
-        _ if may_commit && is_global && link.resource.backend.mode().may_prepare() => link.ensure_block(),
-        _ if may_commit && is_global => {
-            return Err(error::unprotected(
-                "CALL or DO, which could commit by itself, outside BEGIN … COMMIT",
-            )
-            .into());
-        }
+        // In a block the server refuses a procedure's own COMMIT.
+        Counted::Procedure if !link.block.is_open() => guard_against_own_commit(link, is_global)?,
         Counted::Execute(name) if is_global => check_executed(link, name).map_err(error::unprotected)?,
         // The prepared statement only reads, so there is nothing to count.
         Counted::Execute(name) if link.statements.reads(name) => return Ok(()),
@@ -170,7 +162,24 @@ async fn prepare_counted(
         Counted::Copy => send(link, txn).await?,
         Counted::Plain | Counted::Procedure | Counted::Execute(_) => {}
     }
-    link.proceed().map(|()| rely_on_counts(link, txn, *how == Counted::Procedure))
+    link.proceed()?;
+    rely_on_counts(link, txn, *how == Counted::Procedure);
+    Ok(())
+}
+
+/// Handles a CALL or DO outside a block, which could commit before the proxy has seen its writes.
+fn guard_against_own_commit(link: &mut Link, is_global: bool) -> Result<(), ClientError> {
+    if !is_global {
+        // A fence protects a local procedure. But it cannot enforce that the session writes only under an xid.
+        return if link.settings.requires_xid { Err(ClientError::xid_required(None)) } else { Ok(()) };
+    }
+    if !link.resource.backend.mode().may_prepare() {
+        return Err(error::unprotected("CALL or DO, which could commit by itself, outside BEGIN … COMMIT"));
+    }
+
+    // Where XA is allowed, the procedure runs in a block of the proxy, so that it cannot commit.
+    link.ensure_block();
+    Ok(())
 }
 
 /// Checks that a global transaction may EXECUTE the prepared statement `name`. SQL's EXECUTE can also run a statement that the
@@ -197,9 +206,9 @@ async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &St
     // apply after it.
     let takes_tables = definition.takes_tables
         && !Box::pin(is_additive(&link.resource, definition.altered_table(), extension)).await;
-    // TRUNCATE triggers, column defaults and checks may write. `is_counted` says that the statement is itself of a kind that may
-    // write rows.
-    if takes_tables || statement.plan.traits.is_counted {
+
+    // Such DDL may write rows through TRUNCATE triggers, column defaults and checks.
+    if takes_tables || statement.plan.traits.kind_may_write_rows {
         rely_on_counts(link, txn, statement.starts_with(&["CALL", "DO"]));
     }
 

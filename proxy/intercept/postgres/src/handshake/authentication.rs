@@ -97,19 +97,19 @@ async fn finish(
             }
             b'S' => parameters.extend(parameter(message.body())),
             b'K' => key = message.body().to_vec(),
-            // At ReadyForQuery, query the session's settings and the server's identity. A login to another database than the
-            // listener's is refused if Atone protects that one too, because this listener would not check its writes.
             b'Z' => {
                 let status = message.body().first().copied().unwrap_or(b'I');
                 let backend = &endpoint.resource.backend;
 
-                // `fit` fails for a session that cannot join global transactions, such as one on another database than the
-                // listener's.
+                // `fit` fails for a session that cannot join global transactions. Only one that can needs the `atone` settings and
+                // the server's identity.
                 let given = match fit(backend.database(), &startup) {
                     Ok(()) => {
                         initial_settings::request(&mut database, &mut client, backend.identity()).await?
                     }
                     Err(_) if startup.is_for_replication() => InitialSettings::default(),
+                    // The login is to another database than the listener's. It is refused if Atone protects that one too, because
+                    // this listener would not check its writes.
                     Err(_) => {
                         if is_protected(&mut database, &mut client).await? {
                             let refusal = wrong_listener(startup.database(), backend.database());

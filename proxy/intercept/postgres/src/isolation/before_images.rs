@@ -116,16 +116,16 @@ fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
     // The caller knows that the table was written. Without a branch, none of the written keys is known.
     let Some(branch) = &txn.writes.branch else { return true };
 
-    // The branch's keys are complete only if every write has returned its rows. So none may have been left to the server's row
-    // counters (`relied_on`) or relayed without capture (`unchecked`), and the counters must have shown no further change
-    // (`uncaptured`, `counted`). The table must also have no triggers or cascades (`self_contained`). The keys of a very large
-    // branch are not compared.
-    let has_all_keys = !txn.writes.counters.relied_on()
-        && !txn.unchecked.any()
-        && branch.specific.uncaptured.is_empty()
-        && branch.specific.counted == 0
-        && branch.changes.len() <= MAX_KEYS
-        && branch.tables.iter().any(|entry| entry.name == table && entry.as_postgres().self_contained);
+    // The branch's keys are complete only if every write has returned its rows.
+    let has_write_without_rows = txn.writes.counters.relied_on() || txn.unchecked.any();
+    let have_counters_shown_more = !branch.specific.uncaptured.is_empty() || branch.specific.counted != 0;
+    let is_free_of_triggers_and_cascades =
+        branch.tables.iter().any(|entry| entry.name == table && entry.as_postgres().self_contained);
+    let is_too_large_to_compare = branch.changes.len() > MAX_KEYS;
+    let has_all_keys = !has_write_without_rows
+        && !have_counters_shown_more
+        && is_free_of_triggers_and_cascades
+        && !is_too_large_to_compare;
 
     // Compare the guessed rows with the locks of all the branch's changes, from the first one (0) on.
     let locks = locks_since(branch, 0);

@@ -128,6 +128,42 @@ enum BriefWait {
     Unanswered(NoImages),
 }
 
+/// What is known of a further run of the read.
+#[derive(Clone, Copy)]
+struct NextRun {
+    /// The first run has had no effect, and the client has got none of its rows.
+    is_possible: bool,
+    /// Each statement takes its own snapshot, as at READ COMMITTED. Otherwise the transaction must begin again first.
+    has_own_snapshot: bool,
+}
+
+/// The result for a reply that no undecided change concerns. It is an error if the reply was discarded for its size.
+fn stands_unless_too_large(held: &Held, is_read_committed: bool) -> Result<Checked, ClientError> {
+    match held.overflow {
+        Some(overflow) => {
+            Err(ClientError::result_too_large(overflow, is_read_committed.then_some(ISOLATION)))
+        }
+        None => Ok(Checked::Stands),
+    }
+}
+
+/// Whether an Execute may return table rows that no earlier check has covered. `is_first`: it is its portal's first Execute.
+///
+/// The rows of a portal or cursor are checked when it is opened. But a routine may read further rows during a later fetch, in a
+/// later snapshot (`has_later_snapshots`).
+fn has_unchecked_rows(link: &Link, statement: &Statement, is_first: bool, has_later_snapshots: bool) -> bool {
+    if statement.starts_with(&["FETCH"]) {
+        return link.portals.has_late_cursor();
+    }
+    if !is_first && !has_later_snapshots {
+        return false;
+    }
+
+    // Other classes of statements, such as CALL or EXECUTE, may read tables that their text does not show.
+    let has_known_reads = matches!(statement.class(), Class::Read | Class::Counted(Counted::Plain));
+    may_read_tables(link, statement) || !has_known_reads
+}
+
 /// Whether the statement may call a function that has an effect although it writes no rows, such as `nextval`.
 fn has_effects_beyond_rows(statement: &Statement) -> bool {
     let traits = &statement.plan.traits;
@@ -153,16 +189,7 @@ impl CheckedRead {
 
         // `has_later_snapshots` says that a routine reads some of the rows, perhaps in a later snapshot than the statement's.
         let has_later_snapshots = statement.plan.reads(backend_of(&link.resource)).has_later_snapshots;
-        // The rows of a portal or cursor were checked when it was opened, unless a routine reads them later.
-        let has_unchecked_rows = if statement.starts_with(&["FETCH"]) {
-            link.portals.has_late_cursor()
-        } else if is_first || has_later_snapshots {
-            // Other classes of statements, such as CALL or EXECUTE, may read tables that their text does not show.
-            let has_known_reads = matches!(statement.class(), Class::Read | Class::Counted(Counted::Plain));
-            may_read_tables(link, statement) || !has_known_reads
-        } else {
-            false
-        };
+        let has_unchecked_rows = has_unchecked_rows(link, statement, is_first, has_later_snapshots);
         if kind == ReadCheckKind::Writers && !has_unchecked_rows {
             return Ok(None);
         }
@@ -189,10 +216,11 @@ impl CheckedRead {
             link.proceed()?;
         }
 
-        // Decide whether it can run again, and whether it may go with its Sync. Then open it. A second run needs the statement
-        // that the portal was bound to. A Sync may commit, so only a read without effects and with one snapshot goes with it.
+        // A second run starts from the first row, and needs the statement that the portal was bound to.
         let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
         let may_repeat = is_first && is_current;
+
+        // A Sync may commit before the check, so only a read without effects and with one snapshot goes with it.
         let has_effects = *statement.class() != Class::Read || has_effects_beyond_rows(statement);
         let may_sync = kind == ReadCheckKind::Writers && may_repeat && !has_effects && !has_later_snapshots;
 
@@ -219,8 +247,8 @@ impl CheckedRead {
         }))
     }
 
-    /// Like [`Self::begin`], for a portal that only the server knows. `begin` takes its defaults from here, and has the gate
-    /// queued here.
+    /// Queues the gate, and returns the check of a portal that only the server knows. [`Self::begin`] calls this too, and then
+    /// fills in what it knows of its statement.
     pub(crate) fn of_cursor(link: &mut Link, reads: &Reads, kind: ReadCheckKind) -> Self {
         let read = Self {
             execution: None,
@@ -352,28 +380,7 @@ impl CheckedRead {
     /// Runs the queue, and holds the read's reply back.
     async fn run(&self, link: &mut Link, txn: &mut Transaction) -> Result<FinishedRun, Stop> {
         if let Some(execution) = self.writers_execution() {
-            let since = self.earliest_snapshot(link, txn);
-            let statement = &execution.statement;
-            let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
-
-            // While no table at all has an undecided change, the check may assume that the read uses any table. That avoids
-            // looking up the code behind its names.
-            let names = if is_quiet && !statement.plan.is_code_confirmed(backend_of(&link.resource)) {
-                any_table().to_vec()
-            } else {
-                table_names(link, txn, statement).await
-            };
-            link.pipeline.stream_check = Some(Box::new(StreamCheck {
-                resource: link.resource.clone(),
-                execution: execution.clone(),
-                xid: txn.binding.reads_as(),
-                since,
-                names,
-                uses: self.uses.clone(),
-                are_names_confirmed: self.are_names_confirmed,
-                has_one_snapshot: *statement.class() == Class::Read
-                    && !statement.plan.reads(backend_of(&link.resource)).has_later_snapshots,
-            }));
+            link.pipeline.stream_check = Some(Box::new(self.stream_check(link, txn, execution).await));
         } else if self.kind == ReadCheckKind::Holders {
             link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
         }
@@ -405,6 +412,32 @@ impl CheckedRead {
             Box::pin(self.check_error(link, txn, &error)).await?;
         }
         Ok(FinishedRun { held, is_synced: syncs })
+    }
+
+    /// The check by which the pipeline lets a long result pass in parts.
+    async fn stream_check(&self, link: &Link, txn: &Transaction, execution: &Execution) -> StreamCheck {
+        let since = self.earliest_snapshot(link, txn);
+        let statement = &execution.statement;
+        let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
+
+        // While no table at all has an undecided change, the check may assume that the read uses any table. That avoids looking
+        // up the code behind its names.
+        let names = if is_quiet && !statement.plan.is_code_confirmed(backend_of(&link.resource)) {
+            any_table().to_vec()
+        } else {
+            table_names(link, txn, statement).await
+        };
+        StreamCheck {
+            resource: link.resource.clone(),
+            execution: execution.clone(),
+            xid: txn.binding.reads_as(),
+            since,
+            names,
+            uses: self.uses.clone(),
+            are_names_confirmed: self.are_names_confirmed,
+            has_one_snapshot: *statement.class() == Class::Read
+                && !statement.plan.reads(backend_of(&link.resource)).has_later_snapshots,
+        }
     }
 
     /// Waits for the writers of the rows that may have caused the read's error. Unless they commit, the client gets a retryable error
@@ -505,12 +538,14 @@ impl CheckedRead {
             && let Some(named) = rows_named_by(link, txn, execution).await?
             && touched.locked.contains(&named.table.name)
         {
-            // The read names its rows in this table, so wait only for their keys. A `self_contained` table leads to no other. Any
-            // other locked table was then locked by an earlier statement, and needs no wait. Otherwise those may inherit from
-            // this one, and are awaited as whole tables.
-            touched
-                .locked
-                .retain(|table| *table != named.table.name && !named.table.as_postgres().self_contained);
+            // The read names its rows in this table, so wait only for their keys.
+            if named.table.as_postgres().self_contained {
+                // The table leads to no other. So the other tables were locked by earlier statements, and need no wait.
+                touched.locked.clear();
+            } else {
+                // The other tables may inherit from this one, so they are awaited as a whole.
+                touched.locked.retain(|table| *table != named.table.name);
+            }
             let wanted = LockRequest { locks: named.locks, ..LockRequest::default() };
             txn.lock_check(link)
                 .await_free(wanted, wait)
@@ -539,11 +574,11 @@ impl CheckedRead {
         };
         self.uses.take_if(|rows| !self.are_names_confirmed && is_mistaken(rows));
 
-        // The transaction has ended, so the session's locks no longer show which tables it has read, and its snapshot is gone. If
-        // either is needed, the read runs again in a transaction that stays open.
-        // `may_keep_snapshot` says that the isolation level may use one snapshot for the whole transaction. `has_begun` says that
-        // the client has got a part of the reply, which rules a second run out.
-        if has_ended && !held.has_begun && (self.uses.is_none() || txn.reads.may_keep_snapshot()) {
+        // Once the transaction has ended, the session's locks no longer show which tables it has read, and its snapshot is gone.
+        // If the check needs either, the read runs again in a transaction that stays open. That is not possible once the client
+        // has got a part of the reply (`has_begun`).
+        let needs_open_transaction = || self.uses.is_none() || txn.reads.may_keep_snapshot();
+        if has_ended && !held.has_begun && needs_open_transaction() {
             return Ok(Checked::Undone { mark: link.resource.undecided.mark(), can_repeat: true });
         }
 
@@ -551,8 +586,9 @@ impl CheckedRead {
         if has_ended && let Some(execution) = &self.execution {
             link.rebind(&execution.bind);
         }
+
+        // Query the session's settings, and the tables that it has accessed. A `Holders` read has sent both queries with its run.
         if self.kind == ReadCheckKind::Writers {
-            // A `Holders` read has sent these two queries with its run.
             link.queue_prepared(settings_query(link), Vec::new(), ReplyAction::KeepWithHeld);
             link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
             held.query_results = exchange(link, txn).await?.held.query_results;
@@ -579,23 +615,32 @@ impl CheckedRead {
 
         // The columns of `settings` are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
         link.settings.lock_wait_read(text_at(settings, 1))?;
-        let stands_unless_too_large = || match held.overflow {
-            Some(overflow) => {
-                Err(ClientError::result_too_large(overflow, is_read_committed.then_some(ISOLATION)))
-            }
-            None => Ok(Checked::Stands),
-        };
+        if is_read_committed {
+            let has_own_snapshot = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
+            return self.check_writers(link, txn, held, &touched, since, has_own_snapshot).await;
+        }
 
         // Without `read_committed`, a locking read only waits for the holders of its rows.
-        let traits = self.execution.as_ref().map(|execution| &execution.statement.plan.traits);
-        if !is_read_committed {
-            stands_unless_too_large()?;
-            let wait =
-                if traits.is_some_and(|traits| traits.is_nowait) { Duration::ZERO } else { link.lock_wait() };
-            self.await_locked_rows(link, txn, touched, wait).await?;
-            return Ok(Checked::Stands);
-        }
-        // A cursor's snapshot is older than the statement that fetches from it.
+        stands_unless_too_large(held, is_read_committed)?;
+        let is_nowait =
+            self.execution.as_ref().is_some_and(|execution| execution.statement.plan.traits.is_nowait);
+        let wait = if is_nowait { Duration::ZERO } else { link.lock_wait() };
+        self.await_locked_rows(link, txn, touched, wait).await?;
+        Ok(Checked::Stands)
+    }
+
+    /// Checks the buffered reply under `read_committed`. `since` precedes the read's snapshot at any isolation level.
+    /// `has_own_snapshot`: each statement takes its own snapshot.
+    async fn check_writers(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        held: &Held,
+        touched: &Touched,
+        since: Moment,
+        has_own_snapshot: bool,
+    ) -> Result<Checked, Stop> {
+        // Find the rows that it has read. The text of a FETCH does not show them, so it counts as a cursor without a statement.
         let execution =
             self.execution.as_ref().filter(|execution| !execution.statement.starts_with(&["FETCH"]));
         let is_cursor = execution.is_none();
@@ -613,11 +658,12 @@ impl CheckedRead {
             }
         };
         if rows.is_empty() {
-            return Ok(stands_unless_too_large()?);
+            let is_read_committed = true;
+            return Ok(stands_unless_too_large(held, is_read_committed)?);
         }
 
-        // If each statement takes its own snapshot, only undos since this read's start matter.
-        let has_own_snapshot = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
+        // If each statement takes its own snapshot, only undos since this read's start matter. A cursor's snapshot is older than
+        // the statement that fetches from it.
         let since = if has_own_snapshot && !is_cursor { self.since } else { since };
         let has_effects =
             self.execution.as_ref().is_some_and(|execution| has_effects_beyond_rows(&execution.statement));
@@ -642,19 +688,35 @@ impl CheckedRead {
             }
         };
 
-        // Otherwise wait for the decision. `no_images` only explains an error. `await_writers` gives `Some` with the next run's
-        // mark if a writer was undone.
         tracing::debug!(reason = no_images.0, "a read cannot use before images");
-        let can_stream_in_next_run = has_own_snapshot && can_run_again;
+        let next_run = NextRun { is_possible: can_run_again, has_own_snapshot };
+        self.await_decision(link, txn, &check, held, next_run, no_images).await
+    }
+
+    /// Waits until the read's writers are decided. If that takes too long, the error explains with `no_images` why the read had
+    /// to wait.
+    async fn await_decision(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        check: &RowsRead<'_>,
+        held: &Held,
+        next_run: NextRun,
+        no_images: NoImages,
+    ) -> Result<Checked, Stop> {
+        // A result that was too large to buffer is lost. But once its writers have committed, a further run can stream it.
+        let streams_in_next_run =
+            held.overflow.is_some() && next_run.is_possible && next_run.has_own_snapshot;
         match check.await_writers(link, txn).await {
-            // All writers have committed, so the buffered reply is right. If it was too large and the read cannot run again,
-            // the client gets an error.
-            Ok(None) if held.overflow.is_none() || !can_stream_in_next_run => Ok(stands_unless_too_large()?),
-            // A writer was undone, or the result was too large to buffer, in which case it streams in the next run. That run
-            // needs a new snapshot.
+            // All writers have committed, so the buffered reply is right.
+            Ok(None) if !streams_in_next_run => {
+                let is_read_committed = true;
+                Ok(stands_unless_too_large(held, is_read_committed)?)
+            }
+            // A writer was undone (`Some`), or the result will stream. The next run needs a new snapshot.
             Ok(mark) => {
-                let can_repeat =
-                    can_run_again && (has_own_snapshot || Box::pin(self.renew_snapshot(link, txn)).await?);
+                let can_repeat = next_run.is_possible
+                    && (next_run.has_own_snapshot || Box::pin(self.restart_transaction(link, txn)).await?);
                 let mark = mark.unwrap_or_else(|| link.resource.undecided.mark());
                 Ok(Checked::Undone { mark, can_repeat })
             }
@@ -706,9 +768,8 @@ impl CheckedRead {
 
     /// Restarts a transaction that has only run the read, so that the next run has a new snapshot. Returns whether it has.
     ///
-    /// A Sync ends an implicit transaction. A block is left to the free function of the same name, which begins it again if it
-    /// can.
-    async fn renew_snapshot(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
+    /// A Sync ends an implicit transaction. A block begins again only if the read was its first statement.
+    async fn restart_transaction(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
         let only_reads =
             self.execution.as_ref().is_some_and(|execution| *execution.statement.class() == Class::Read);
         if !only_reads {

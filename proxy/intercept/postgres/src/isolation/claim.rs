@@ -206,6 +206,7 @@ impl Claim {
         if conflict.is_err() && is_unsent {
             link.reply.bytes.truncate(before.reply_length);
         }
+
         // The claim passes if it has no conflict. It also passes if it cannot run again, and its commit then waits for the row.
         let repeats = conflict?.is_some_and(|key| is_unsent && budget.spend_on_held_rows([key]).is_ok());
         if !repeats {
@@ -213,14 +214,27 @@ impl Claim {
             return Ok(RunVerdict::Passed);
         }
 
-        // Forget the run, and roll it back.
+        self.take_run_back(link, txn, execution, rewind).await?;
+        Ok(RunVerdict::RunAgain)
+    }
+
+    /// Forgets the run's reply and changes, and rolls it back.
+    async fn take_run_back(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+        rewind: Rewind,
+    ) -> Result<(), Stop> {
+        let before = &self.before;
         link.reply.bytes.truncate(before.reply_length);
         link.reply.complete = before.reply_complete;
         txn.writes.row_locks_freed();
-        txn.writes.branch = txn.writes.branch.take().zip(before.changes).map(|(mut branch, changes)| {
-            branch.truncate(changes);
-            branch
-        });
+        match (&mut txn.writes.branch, before.changes) {
+            (Some(branch), Some(changes)) => branch.truncate(changes),
+            // There was no branch before the run.
+            (branch, _) => *branch = None,
+        }
 
         // The *row counters* are the server's counts of changed rows, and a *baseline* is an earlier reading of them. The
         // baseline that was read within this transaction is dropped with the run.
@@ -235,7 +249,7 @@ impl Claim {
             link.rebind(&execution.bind);
             link.portals.captured(&execution.bind.portal, None);
         }
-        Ok(RunVerdict::RunAgain)
+        Ok(())
     }
 
     /// Finds a row of the claim's tables that this run has written, and on which another global transaction has a global lock.
@@ -251,41 +265,46 @@ impl Claim {
         let mut locks = locks_since(branch, first);
 
         // No statement has returned the rows that a routine has written. Their tables are `uncaptured`, or `unexplained` if a
-        // cascade may account for the changes. `search_tables` collects those rows in the scratch branch `unknown`. The search
-        // changes the client encoding to UTF-8, so it runs only if the session uses that already, and only if those tables have a
-        // global lock.
-        let mut unknown = Branch::new(branch.id);
-        unknown.specific.written.clone_from(&branch.specific.written);
-        unknown.specific.uncaptured.extend(
-            branch
-                .specific
-                .uncaptured
-                .iter()
-                .chain(branch.specific.unexplained.keys())
-                .filter(|table| is_claimed(table))
-                .cloned(),
-        );
-        if link.settings.reports_utf8()
-            && first_held(link, txn, LockRequest::tables(Tables::only(unknown.specific.uncaptured.clone())))
-                .await
-                .is_some()
-        {
-            let mut after = AfterImages::default();
-            match search_tables(link, &mut unknown, &mut after, Evidence::default(), txn.binding.is_bound())
-                .await
-            {
-                Ok(()) => locks.extend(&locks_of(&unknown, Some(&after))),
-                Err(CommitError::Lost) => return Err(End::Done.into()),
-                Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
-                    return Err(Stop::Server(commit_error_response(link, txn.binding.xid(), error).into()));
-                }
-                // After any other failure, these rows are left to the check at the commit.
-                Err(_) => {}
-            }
+        // cascade may account for the changes. A search collects those rows in a scratch branch, so that the real one stays as it
+        // is for the commit.
+        let mut scratch = Branch::new(branch.id);
+        scratch.specific.written.clone_from(&branch.specific.written);
+        let with_unknown_rows = branch.specific.uncaptured.iter().chain(branch.specific.unexplained.keys());
+        scratch.specific.uncaptured.extend(with_unknown_rows.filter(|table| is_claimed(table)).cloned());
+        if let Some(found) = search_if_held(link, txn, scratch).await? {
+            locks.extend(&found);
         }
+
         let exclusive = locks.exclusive.into_iter().filter(|key| is_claimed(key.table())).collect();
         let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
         Ok(first_held(link, txn, wanted).await)
+    }
+}
+
+/// The lock keys of the rows that the transaction has written in the uncaptured tables of `scratch`. `None` if those tables have
+/// no global lock, or cannot be searched. Their rows are then left to the check at the commit.
+async fn search_if_held(
+    link: &mut Link,
+    txn: &Transaction,
+    mut scratch: Branch,
+) -> Result<Option<Locks>, Stop> {
+    // The search would change the client encoding to UTF-8 for the rest of the transaction.
+    if !link.settings.reports_utf8() {
+        return Ok(None);
+    }
+    let tables = LockRequest::tables(Tables::only(scratch.specific.uncaptured.clone()));
+    if first_held(link, txn, tables).await.is_none() {
+        return Ok(None);
+    }
+    let mut after = AfterImages::default();
+    match search_tables(link, &mut scratch, &mut after, Evidence::default(), txn.binding.is_bound()).await {
+        Ok(()) => Ok(Some(locks_of(&scratch, Some(&after)))),
+        Err(CommitError::Lost) => Err(End::Done.into()),
+        // A query has failed on the server, and has aborted the client's transaction.
+        Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
+            Err(Stop::Server(commit_error_response(link, txn.binding.xid(), error).into()))
+        }
+        Err(_) => Ok(None),
     }
 }
 

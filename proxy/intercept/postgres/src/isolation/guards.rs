@@ -73,8 +73,8 @@ pub(crate) async fn await_children(
 ) -> Result<(), Stop> {
     let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
 
-    // The read guards its children if it has FOR UPDATE or FOR NO KEY UPDATE (`exclusive`), and neither NOWAIT nor SKIP LOCKED
-    // (`waits`). `weak` is FOR KEY SHARE.
+    // Only FOR UPDATE and FOR NO KEY UPDATE (`exclusive`) count as guards, and not FOR KEY SHARE (`weak`). A read with NOWAIT or
+    // SKIP LOCKED has asked not to wait.
     let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
     if !locks_parents || !link.can_run() || !checks_guards(link, txn) {
         return Ok(());

@@ -39,9 +39,11 @@ pub(crate) async fn note_self_contained_statement(
         return Ok(None);
     }
 
-    // The search path is not known here, so a name stands for the tables of that name in all schemas. None of them may have
-    // partitions, triggers or cascades. Nor may one be unlogged, foreign or a catalog (`non_transactional`), or be excluded from
-    // locking and undo (`is_unprotected`).
+    // The search path is not known here, so a name stands for the tables of that name in all schemas. Each must qualify:
+    // * It has no triggers or cascades. Otherwise `plain_tables` is empty.
+    // * It is neither partitioned nor a partition (`stands_alone`).
+    // * It is not unlogged, foreign or a catalog (`non_transactional`).
+    // * It is not excluded from locking and undo (`is_unprotected`).
     let mut tables = Vec::new();
     for name in table_names(link, statement) {
         let entries = backend_of(&link.resource)
@@ -140,14 +142,15 @@ pub(crate) async fn check_read(
         _ => return Err(ClientError::missed_own_write(None).into()),
     };
 
-    // The views, functions and policies that the read reaches have no conditions that could be compared, so any mention of a
-    // written table in them fails it. `may_search` finds such a mention, apart from the target of an INSERT, and also counts
-    // dynamic SQL as one. The read's own conditions may exclude the written rows.
+    // `reached` has the definitions of the views, functions and policies that the read uses. `may_search` says that a text
+    // mentions a table other than as the target of an INSERT, or has dynamic SQL.
     let reached = backend_of(&link.resource)
         .definitions_reached(&text)
         .await
         .map_err(|error| ClientError::backend(&error))?;
     for table in written.tables() {
+        // Any mention in that code fails the read, because its conditions are not compared. A mention in the read's own text
+        // fails it unless its conditions exclude the written rows.
         let is_reached = reached.iter().any(|definition| may_search(definition, table));
         if is_reached
             || (may_search(&text, table) && may_read_written_rows(link, execution, &written, table).await?)

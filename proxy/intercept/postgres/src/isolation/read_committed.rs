@@ -86,16 +86,20 @@ impl Reads {
         if about.carried().is_some_and(|carried| carried.names_atone) {
             self.mentioned |= mentions_isolation();
             let inserts_undo_row = statements.iter().any(|statement| statement.plan.traits.inserts_undo_row);
-            let lock_wait = statements.first().and_then(|first| first.plan.session.lock_wait.as_ref());
+
             // A client must not insert into the undo table. Where the proxy captures the session's writes, the server's counts of
             // changed rows reveal such a write, so it need not be refused here.
             if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
                 return Err(error::undo_table());
             }
-            if !link.block.has_failed()
-                && let Some(wait) = lock_wait
-            {
-                link.settings.lock_wait = *wait.as_ref().map_err(|why| ClientError::invalid_value(why))?;
+
+            // The server would accept any text for the proxy's settings, so an invalid value is refused here.
+            match statements.first().and_then(|first| first.plan.session.lock_wait.as_ref()) {
+                // In a failed block the SET will not run.
+                _ if link.block.has_failed() => {}
+                Some(Ok(wait)) => link.settings.lock_wait = *wait,
+                Some(Err(why)) => return Err(ClientError::invalid_value(why)),
+                None => {}
             }
         }
 
@@ -120,10 +124,17 @@ impl Reads {
     }
 
     /// Queries whether the session uses `read_committed` now.
-    pub(crate) async fn are_isolated(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
+    pub(crate) async fn is_read_committed_now(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+    ) -> Result<bool, End> {
         if !self.is_enabled() || link.block.has_failed() || link.skips() {
             return Ok(false);
-        } else if !self.mentioned {
+        }
+
+        // The session has started at `read_committed`, and cannot have changed that.
+        if !self.mentioned {
             return Ok(true);
         }
 
@@ -141,7 +152,7 @@ impl Reads {
         txn: &mut Transaction,
         call: &Message,
     ) -> Result<bool, End> {
-        if !self.are_isolated(link, txn).await? {
+        if !self.is_read_committed_now(link, txn).await? {
             return Ok(false);
         }
         let Some(oid) = call.body().first_chunk().map(|oid| u32::from_be_bytes(*oid).to_string()) else {

@@ -17,7 +17,7 @@ use crate::{
     link::{Link, Stop},
     reserve::{rows_read, search_path, table_named},
     statement::{Execution, Statement},
-    transaction::Transaction,
+    transaction::{NameGuess, Transaction},
 };
 use crate::{
     round_trip::{Place, side_query},
@@ -40,11 +40,11 @@ const TABLE: &str = "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_
 pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
     let may_run_query = match statement.class() {
         Class::Read | Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
-        // DDL and statements that cannot be parsed read rows only if they run a query. `is_counted`: by its first words the
-        // statement may run one, as `CREATE TABLE … AS` does.
+        // DDL and statements that cannot be parsed read rows only if they run a query. One that may write rows does, such as
+        // `CREATE TABLE … AS`.
         Class::Unsupported(_) => {
             statement.gives_rows()
-                || statement.plan.traits.is_counted
+                || statement.plan.traits.kind_may_write_rows
                 || statement.starts_with(&["DECLARE", "REFRESH"])
                 || runs_reading_code(link, statement)
         }
@@ -113,7 +113,8 @@ pub(super) async fn executed_with_all_reads(
     execute: &Statement,
 ) -> Option<Execution> {
     let executed = link.executed_by(execute)?;
-    if execute.plan.traits.has_second_parenthesis {
+    let may_call_in_argument = execute.plan.traits.has_second_parenthesis;
+    if may_call_in_argument {
         return None;
     }
     let prepared = &executed.statement;
@@ -139,26 +140,13 @@ pub(super) async fn uses_of_query(
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     if table_names(link, txn, statement).await == any_table() {
-        // The plan follows the views and functions of all schemas (`spans_schemas`). So the code that may read any table can be
-        // in a schema outside the `search_path`, and only share a name with what the query uses. Look again with the session's
-        // path, and use the result if every table in it has a name.
-        let may_narrow =
-            is_known(link, txn, statement).await && statement.plan.reads(backend).found.spans_schemas;
-        if !may_narrow {
-            return Ok(None);
-        }
-        let rows = rows_read(link, txn, execution).await?;
-        let are_all_named =
-            rows.unresolved.is_empty() && rows.namesakes.iter().all(|namesakes| namesakes.name.is_some());
-        return Ok(if are_all_named { Some(Arc::new(rows)) } else { None });
+        return uses_on_search_path(link, txn, execution).await;
     }
 
-    // If a query names all its tables itself, its conditions apply to them, and it can be rewritten to use before images.
+    // `conditions` has each place where the query names a table, with its condition there. If the query reads no other table,
+    // those conditions describe all its rows, and it can be rewritten to use before images. It does read others through a view,
+    // through a routine (`has_later_snapshots`), or through any function unless it is a plain read.
     let reads = statement.plan.reads(backend);
-
-    // `conditions` has each `place` where the query names a table, with its condition there. `has_later_snapshots` says that a
-    // routine reads rows for the query, perhaps in a later snapshot. `is_plain_read` says that it calls no function which may
-    // read tables.
     if let Some(conditions) = statement.plan.conditions()
         && reads.names.iter().all(|name| statement.plan.table_names().contains(name))
         && !reads.has_later_snapshots
@@ -169,11 +157,10 @@ pub(super) async fn uses_of_query(
         for place in conditions.uses() {
             let entry = table_named(link, txn, place.text()).await?;
 
-            // A name that means neither a table nor a view belongs to a `WITH` query. `Some(None)`: it has lately resolved to no
-            // table.
+            // A name that means neither a table nor a view belongs to a `WITH` query.
             let is_common_table = || {
                 place.may_be_common_table()
-                    && txn.targets.guess(place.text()) == Some(None)
+                    && txn.targets.guess(place.text()) == NameGuess::NoTable
                     && !backend.side_effects().stored_code.has_view(&place.path())
             };
             are_all_known &= entry.is_some() || is_common_table();
@@ -189,11 +176,34 @@ pub(super) async fn uses_of_query(
     Ok(Some(Arc::new(rows_read(link, txn, execution).await?)))
 }
 
+/// Like [`uses_of_query`], for a query whose plan says that it may read any table.
+///
+/// The plan follows the views and functions of all schemas. `SELECT f()` may thus seem to read anything only because some other
+/// schema has an `f` with dynamic SQL. So this looks again with the session's `search_path`.
+async fn uses_on_search_path(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<Option<Arc<TableUses>>, Stop> {
+    let statement = &execution.statement;
+    let may_narrow = is_known(link, txn, statement).await
+        && statement.plan.reads(backend_of(&link.resource)).found.spans_schemas;
+    if !may_narrow {
+        return Ok(None);
+    }
+    let rows = rows_read(link, txn, execution).await?;
+    let are_all_named =
+        rows.unresolved.is_empty() && rows.namesakes.iter().all(|namesakes| namesakes.name.is_some());
+    Ok(if are_all_named { Some(Arc::new(rows)) } else { None })
+}
+
 /// Whether a namesake of one of the statement's tables has had an undecided change, which the check has not looked at. The server
 /// may have read that namesake: the proxy's cache of names follows only the client's statements, but a trigger or a view can
 /// change the `search_path` too.
 pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUses, since: Moment) -> bool {
     let reads = statement.plan.reads(backend_of(&link.resource));
+
+    // A changed table does no harm if the check has looked at it, or if the statement cannot have meant it.
     let is_settled = |table: &str| {
         uses.restricted().any(|rows| rows.entry.name == table)
             || is_only_in_other_schemas(&reads.found.searches, table)
@@ -236,8 +246,9 @@ pub(super) async fn confirms_names(
     let backend = backend_of(&resource);
     let reads = statement.plan.reads(backend);
     let mut names = reads.names.clone();
-    // The code of schemas outside the `search_path` does not count, if the server confirms the path too. Taking the cached path
-    // makes `search_path` ask the server.
+
+    // Leave out the names that only the code of schemas outside the `search_path` uses. That is right only if the cached path,
+    // from which `uses` was made, still holds. So it is taken out of the cache, which makes `search_path` ask the server.
     if reads.found.spans_schemas
         && let Some(cached) = txn.targets.search_path.take()
         && let Some(path) = search_path(link, txn, statement).await?.filter(|path| *path == cached.schemas)
@@ -245,8 +256,10 @@ pub(super) async fn confirms_names(
     {
         names.retain(|name| searches.iter().any(|search| search.name == *name));
     }
+
+    // Ask the server for each name. `names` are in lower case, which would miss a table such as `"Orders"`, so the tables' own
+    // spellings are added.
     let tables = uses.restricted().filter_map(Restricted::table).map(|table| table.name.clone());
-    // The names are in lower case, so a table's own spelling counts too. Each query returns one row.
     for name in BTreeSet::from_iter(names.into_iter().chain(tables)) {
         let place = Place::before_statement(link);
         let params = [Param::of_type_text(&quote(&name))];

@@ -64,7 +64,8 @@ impl RowsRead<'_> {
         txn: &mut Transaction,
     ) -> Result<Option<Moment>, Stop> {
         let finding = self.finding(link, txn).await;
-        let (read_wait, lock_wait) = (link.resource.rules.read_wait, link.lock_wait());
+        let read_wait = link.resource.rules.read_wait;
+        let lock_wait = link.lock_wait();
         let waited = txn.lock_check(link).await_writers_briefly(finding, read_wait, lock_wait).await;
         self.outcome(link, txn, waited)
     }

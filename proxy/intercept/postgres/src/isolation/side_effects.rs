@@ -5,9 +5,6 @@
 //! For example, `SELECT * FROM v` locks rows if the view has `FOR UPDATE`, and writes if it calls a function that does. `Hidden`
 //! has those two flags. To *resolve* them is to look them up in the service account's catalog and to store them in the statement
 //! (`hides`), where its routing finds them.
-//!
-//! `defines` says that the transaction has uncommitted DDL. `arguments_write` says that the arguments of an EXECUTE may write, as
-//! in `EXECUTE p(next_number())`. It is false for a Bind, whose arguments are plain values.
 
 use crate::catalog::backend_of;
 use crate::{
@@ -32,11 +29,11 @@ pub(crate) fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subj
 
 /// Resolves the side effects of a simple Query's statements.
 pub(crate) fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, statements: &[Arc<Statement>]) {
-    let mut defines = txn.targets.has_ddl();
+    let mut has_uncommitted_ddl = txn.targets.has_ddl();
     for statement in statements {
-        statement.hides(hidden_in(link, txn, statement, defines));
-        resolve_execute_side_effects(link, txn, statement, defines);
-        defines |= statement.plan.definition.may_define;
+        statement.hides(hidden_in(link, txn, statement, has_uncommitted_ddl));
+        resolve_execute_side_effects(link, txn, statement, has_uncommitted_ddl);
+        has_uncommitted_ddl |= statement.plan.definition.may_define;
     }
 }
 
@@ -48,10 +45,14 @@ pub(crate) fn resolve_bound_side_effects(
     name: &[u8],
     statement: Option<&Statement>,
 ) {
-    let defines = txn.targets.has_ddl();
-    let Some(statement) = statement else { return resolve_side_effects(link, txn, name, defines, false) };
-    statement.hides(hidden_in(link, txn, statement, defines));
-    resolve_execute_side_effects(link, txn, statement, defines);
+    let has_uncommitted_ddl = txn.targets.has_ddl();
+    let Some(statement) = statement else {
+        // The arguments of a Bind are plain values.
+        let arguments_write = false;
+        return resolve_side_effects(link, txn, name, has_uncommitted_ddl, arguments_write);
+    };
+    statement.hides(hidden_in(link, txn, statement, has_uncommitted_ddl));
+    resolve_execute_side_effects(link, txn, statement, has_uncommitted_ddl);
 }
 
 /// Refreshes the proxy's copy of the catalog when a statement first runs under that copy, and resolves the side effects again.
@@ -63,45 +64,51 @@ pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, sta
         && !statement.plan.is_code_confirmed(backend)
         && statement.plan.confirm_code(backend).await
     {
-        let defines = txn.targets.has_ddl();
-        statement.hides(hidden_in(link, txn, statement, defines));
-        resolve_execute_side_effects(link, txn, statement, defines);
+        let has_uncommitted_ddl = txn.targets.has_ddl();
+        statement.hides(hidden_in(link, txn, statement, has_uncommitted_ddl));
+        resolve_execute_side_effects(link, txn, statement, has_uncommitted_ddl);
     }
 }
 
 /// If `statement` is an `EXECUTE`, resolves the side effects of the prepared statement that it runs.
-fn resolve_execute_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement, defines: bool) {
+fn resolve_execute_side_effects(
+    link: &mut Link,
+    txn: &Transaction,
+    statement: &Statement,
+    has_uncommitted_ddl: bool,
+) {
     if let Class::Counted(Counted::Execute(name)) = statement.class() {
-        // The arguments may write too. One pair of parentheses encloses them, so a second one may be a function call. `defines`
-        // is left out for the arguments, because it is applied to the prepared statement.
+        // The arguments may write too, as in `EXECUTE p(next_number())`. One pair of parentheses encloses them, so a second one
+        // may be a function call. Uncommitted DDL is ignored for them (`false`), since it counts for the prepared statement.
         let may_call = txn.checks_local_writes(link) && statement.plan.traits.has_second_parenthesis;
         let arguments_write = may_call || hidden_in(link, txn, statement, false).writes;
-        resolve_side_effects(link, txn, name.as_bytes(), defines, arguments_write);
+        resolve_side_effects(link, txn, name.as_bytes(), has_uncommitted_ddl, arguments_write);
     }
 }
 
-/// Resolves the side effects of the prepared statement with this name.
+/// Resolves the side effects of the prepared statement with this name. It counts as a write if its `arguments_write`.
 fn resolve_side_effects(
     link: &mut Link,
     txn: &Transaction,
     name: &[u8],
-    defines: bool,
+    has_uncommitted_ddl: bool,
     arguments_write: bool,
 ) {
     let prepared = link.statements.find(name);
-    let mut hidden = prepared.map(|statement| hidden_in(link, txn, statement, defines)).unwrap_or_default();
+    let mut hidden =
+        prepared.map(|statement| hidden_in(link, txn, statement, has_uncommitted_ddl)).unwrap_or_default();
     hidden.writes |= arguments_write;
     link.statements.hides(name, hidden);
 }
 
-/// The side effects of a statement that matter to this session. Uncommitted DDL (`defines`) is invisible to the service account,
+/// The side effects of a statement that matter to this session. Uncommitted DDL is invisible to the service account,
 /// so anything may write then. In a global transaction `writes` is false, because the row counters reveal all writes there.
-fn hidden_in(link: &Link, txn: &Transaction, statement: &Statement, defines: bool) -> Hidden {
+fn hidden_in(link: &Link, txn: &Transaction, statement: &Statement, has_uncommitted_ddl: bool) -> Hidden {
     // `is_bound`: the session is in a global transaction. `checks_local_writes`: it is outside one, and its writes are checked
     // for global locks. `captures` means either. In any other session, side effects do not matter.
     let Hidden { writes, locks } = link.effects_of(statement).hidden(txn.binding.is_bound());
     Hidden {
-        writes: txn.checks_local_writes(link) && (writes || defines),
+        writes: txn.checks_local_writes(link) && (writes || has_uncommitted_ddl),
         locks: locks && txn.captures(link),
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     link::{Link, Stop},
     reserve::table_named,
     statement::{Execution, Statement},
-    transaction::Transaction,
+    transaction::{NameGuess, Transaction},
 };
 use atone_proxy_branch::stale_saves::check_save;
 use atone_proxy_isolation::{stale_rows::Reader, table_uses::TableUses};
@@ -59,9 +59,8 @@ async fn saved_rows(
         let is_view = || backend_of(&link.resource).side_effects().stored_code.has_view(&place.path());
         match entry {
             Some(entry) => uses.push((place, entry)),
-            // `Some(None)` says that the name has recently meant no known table. Unless it is a view, it belongs to a temporary
-            // table, or to none.
-            None if txn.targets.guess(place.text()) == Some(None) && !is_view() => {}
+            // The name means a temporary table, or nothing at all.
+            None if txn.targets.guess(place.text()) == NameGuess::NoTable && !is_view() => {}
             None => return Ok(None),
         }
     }

@@ -46,22 +46,27 @@ pub(crate) fn passage_of(
 ) -> Passage {
     let [statement] = about.statements() else { return Passage::Intercept };
 
-    // Look ahead for the Execute, past any Describe, and past the Bind that follows a Parse. After a Bind, it must name the same
-    // portal.
-    let mut next =
-        messages(rest).filter(|(next, _)| *next != b'D').skip_while(|(next, _)| tag == b'P' && *next == b'B');
-    // Without that Execute the message is intercepted, because the portal might run after its admission has ended.
-    let executed = next.next().is_some_and(|(next, frame)| {
-        next == b'E' && (tag != b'B' || fields(&frame[HEADER..]).next() == fields(body).next())
-    });
-    if tag != b'Q' && !executed {
-        return Passage::Intercept;
-    }
-    if tag != b'Q' && about.moves_block() {
+    // A Query runs at once. A Parse or Bind passes only if its Execute has arrived too, because the portal might otherwise run
+    // after its admission has ended.
+    if tag != b'Q' {
+        // Look past any Describe, and past the Bind that follows a Parse.
+        let mut later = messages(rest)
+            .filter(|(later_tag, _)| *later_tag != b'D')
+            .skip_while(|(later_tag, _)| tag == b'P' && *later_tag == b'B');
+        let Some((b'E', execute)) = later.next() else { return Passage::Intercept };
+
+        // The first field of a Bind, and of an Execute, is the name of the portal.
+        let executes_other_portal = tag == b'B' && fields(&execute[HEADER..]).next() != fields(body).next();
+        if executes_other_portal {
+            return Passage::Intercept;
+        }
+
         // Transaction control passes only if it is alone in its batch. The ReadyForQuery that follows then reports the block, as
         // it does after a simple Query.
-        let sole = !link.batch.awaits_sync() && next.next().is_some_and(|(next, _)| next == b'S');
-        return if sole { Passage::Pass } else { Passage::Intercept };
+        if about.moves_block() {
+            let is_alone = !link.batch.awaits_sync() && matches!(later.next(), Some((b'S', _)));
+            return if is_alone { Passage::Pass } else { Passage::Intercept };
+        }
     }
     match admit_unchecked(link, txn, reads, statement) {
         None => Passage::Intercept,
@@ -80,15 +85,14 @@ fn admit_unchecked(
 ) -> Option<Unchecked> {
     let settings = &link.settings;
 
-    // The proxy must see the write if the session may write only under an xid, if its uncommitted DDL is unknown to the catalog,
-    // or if what the write reads may need the check of `read_committed`. `may_have_set` says that the session may have changed
+    // The proxy must see the write if the session may write only under an xid, or if the catalog lacks its uncommitted DDL.
+    if !txn.checks_local_writes(link) || settings.requires_xid || txn.targets.has_ddl() {
+        return None;
+    }
+
+    // What the write reads may need the check of `read_committed`. `may_have_set` says that the session may have changed
     // `atone.isolation`.
-    if !txn.checks_local_writes(link)
-        || settings.requires_xid
-        || txn.targets.has_ddl()
-        || reads.may_have_set()
-        || reads.is_enabled() && may_read_tables(link, statement)
-    {
+    if reads.may_have_set() || (reads.is_enabled() && may_read_tables(link, statement)) {
         return None;
     }
     let traits = &statement.plan.traits;
@@ -96,7 +100,8 @@ fn admit_unchecked(
     // `plain_target` is the table of a write that calls no function.
     let name = traits.plain_target.as_deref()?;
 
-    // Its *sources* are rows that it reads and does not write, as in `INSERT … SELECT`.
+    // Its *sources* are rows that it reads and does not write, as in `INSERT … SELECT`. They may be undecided even if its own
+    // table is not enlisted.
     if txn.reads.isolation() != Isolation::ReadUncommitted && statement.plan.has_sources() {
         return None;
     }

@@ -64,10 +64,12 @@ async fn expand_once(
     };
     let mut edits = Vec::new();
     for place in conditions.uses() {
-        // Each `place` is one name of a table or view in the read. A table stays. `true` lets the lookup ask the server.
-        if find_table(link, txn, place.text(), true).await?.is_some() {
+        // Each `place` is one name of a table or view in the read. A table stays.
+        let may_query = true;
+        if find_table(link, txn, place.text(), may_query).await?.is_some() {
             continue;
-        } else if !place.is_expandable() {
+        }
+        if !place.is_expandable() {
             return Ok(None);
         }
         let name = [Param::of_type_text(place.text())];

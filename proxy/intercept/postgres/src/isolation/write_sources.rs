@@ -19,7 +19,7 @@ use crate::{
     link::{Link, Stop},
     reserve::{may_query_before, renew_snapshot, reserve, rows_read},
     round_trip::{Place, read_settings},
-    statement::{Execution, ISOLATION},
+    statement::{Execution, ISOLATION, Statement},
     transaction::Transaction,
 };
 use atone_proxy_branch::ClientError;
@@ -49,14 +49,7 @@ pub(crate) async fn await_sources(
 ) -> Result<Option<Sources>, Stop> {
     let statement = &execution.statement;
 
-    // A statement that returns rows has its reply checked as a read, except for a locking read, of which only the locked rows
-    // are checked. A statement that will be refused reads nothing. A global transaction refuses the class `Unsupported`, such
-    // as DDL, unless it concerns only objects that end with the session.
-    let has_checked_reply = statement.gives_rows() && !matches!(statement.class(), Class::Locking(_));
-    let is_refused = txn.binding.is_bound()
-        && matches!(statement.class(), Class::Unsupported(_))
-        && statement.plan.definition.session_object.is_none();
-    if !link.can_run() || has_checked_reply || is_refused {
+    if !link.can_run() || !needs_source_check(txn, statement) {
         return Ok(None);
     }
 
@@ -80,36 +73,20 @@ pub(crate) async fn await_sources(
         link.portals.routine_has_read();
     }
 
-    // Find the session's level and the moment before the snapshot. The settings are queried only if the session may have changed
-    // its level, or if an older snapshot would matter. They are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`,
-    // in columns 0 to 2. `may_query` is false for a procedure that could not commit after a query of the proxy.
-    let place = Place::before_statement(link);
-    let may_query = may_query_before(link, txn, statement);
-    let now = link.resource.undecided.mark();
-    let mut since = earliest_snapshot(link, txn, now);
-    let is_quiet = seems_quiet(link, txn, statement, since).await;
-    let older_snapshot_matters = since < now && !is_quiet;
-    if may_query && (reads.may_have_set() || older_snapshot_matters) {
-        let settings = read_settings(link, txn, place, settings_query(link)).await?;
-        let setting = |at| text_at(settings.first()?, at);
-        if reads.may_have_set() {
-            txn.reads.isolation_read(link.resource.rules.isolation, setting(0))?;
-        }
-        link.settings.lock_wait_read(setting(1))?;
-        if setting(2).is_some_and(has_snapshot_per_statement) {
-            since = now;
-        }
-    }
+    let SnapshotStart { since, is_quiet } = find_snapshot_start(link, txn, reads, statement).await?;
     if txn.reads.isolation() != Isolation::ReadCommitted {
         return Ok(None);
-    } else if is_quiet {
+    }
+    if is_quiet {
         return Ok(Some(Sources { since, rows: None }));
     }
 
-    // Reserve the rows that the statement writes, before the mark of `check` is taken. The reservation may wait, and an undo
-    // between that mark and the check could fail the statement. `limit: 0` means all rows.
+    // Wait for the rows that the statement writes first. That may take long, and an undo during that wait must precede the mark
+    // below, or it could fail the statement. `limit: 0` means all rows.
     let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
     Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
+
+    // Then wait for the writers of the rows that it reads.
     let rows = Box::pin(source_rows(link, txn, execution, since)).await?;
     let mut check = RowsRead {
         rows: &rows,
@@ -133,6 +110,60 @@ pub(crate) async fn await_sources(
     let after_wait = link.resource.undecided.mark();
     let takes_new_snapshot = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
     Ok(Some(Sources { since: if takes_new_snapshot { after_wait } else { since }, rows: Some(rows) }))
+}
+
+/// Whether it is up to this module to check what the statement reads.
+fn needs_source_check(txn: &Transaction, statement: &Statement) -> bool {
+    // A statement that returns rows has its reply checked as a read. For a locking read, that covers only the locked rows.
+    let has_checked_reply = statement.gives_rows() && !matches!(statement.class(), Class::Locking(_));
+
+    // A global transaction refuses the class `Unsupported`, such as DDL, unless it concerns only objects that end with the
+    // session. A refused statement reads nothing.
+    let is_refused = txn.binding.is_bound()
+        && matches!(statement.class(), Class::Unsupported(_))
+        && statement.plan.definition.session_object.is_none();
+    !has_checked_reply && !is_refused
+}
+
+/// What is known of a statement's snapshot before it runs.
+struct SnapshotStart {
+    /// A moment before the snapshot.
+    since: Moment,
+    /// The statement seems quiet since that moment.
+    is_quiet: bool,
+}
+
+/// Finds the moment before the statement's snapshot, and brings the session's level in `txn.reads` up to date.
+async fn find_snapshot_start(
+    link: &mut Link,
+    txn: &mut Transaction,
+    reads: &Reads,
+    statement: &Statement,
+) -> Result<SnapshotStart, Stop> {
+    // `may_query` is false for a procedure that could not commit after a query of the proxy.
+    let place = Place::before_statement(link);
+    let may_query = may_query_before(link, txn, statement);
+
+    // Assume the worst: that the statement uses its transaction's older snapshot.
+    let now = link.resource.undecided.mark();
+    let mut since = earliest_snapshot(link, txn, now);
+    let is_quiet = seems_quiet(link, txn, statement, since).await;
+
+    // Query the settings only if that assumption has a cost, or if the session may have changed its level. Columns 0 to 2 are
+    // `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
+    let older_snapshot_matters = since < now && !is_quiet;
+    if may_query && (reads.may_have_set() || older_snapshot_matters) {
+        let settings = read_settings(link, txn, place, settings_query(link)).await?;
+        let setting = |at| text_at(settings.first()?, at);
+        if reads.may_have_set() {
+            txn.reads.isolation_read(link.resource.rules.isolation, setting(0))?;
+        }
+        link.settings.lock_wait_read(setting(1))?;
+        if setting(2).is_some_and(has_snapshot_per_statement) {
+            since = now;
+        }
+    }
+    Ok(SnapshotStart { since, is_quiet })
 }
 
 /// The rows that a statement reads. The proxy resolves table names by a cache, which may be wrong. That matters if another table

@@ -176,7 +176,8 @@ impl Batch {
 
     /// A simple Query has been answered, and the implicit transaction is still open.
     pub(crate) fn query_continued(&mut self) {
-        (self.current.implicit, self.current.is_query) = (Implicit::ExecutesAndQuery, false);
+        self.current.implicit = Implicit::ExecutesAndQuery;
+        self.current.is_query = false;
         self.was_continued = true;
     }
 

@@ -127,15 +127,21 @@ impl Block {
 
     /// The client prepares a statement. Returns whether that may take the snapshot of a block.
     pub(crate) fn parse_received(&mut self) -> bool {
-        self.position == Position::Opening && !std::mem::replace(&mut self.has_parsed, true)
+        if self.position != Position::Opening || self.has_parsed {
+            return false;
+        }
+        self.has_parsed = true;
+        true
     }
 
     /// Whether the statement that has just been received in this role comes before the snapshot of a block, or may take it.
-    ///
-    /// That is so at the start of a block, unless a Parse has taken the snapshot already. A Query with several statements may
-    /// also begin a block and read in it.
     pub(crate) fn may_take_snapshot(&self, role: BlockRole) -> bool {
-        self.position != Position::Other && !self.has_parsed || role == BlockRole::Several && self.is_idle()
+        // A Parse at the start of the block has taken the snapshot already.
+        let is_at_start_without_snapshot = self.position != Position::Other && !self.has_parsed;
+
+        // For example, the Query `BEGIN; SELECT …`.
+        let may_begin_and_read = role == BlockRole::Several && self.is_idle();
+        is_at_start_without_snapshot || may_begin_and_read
     }
 
     /// Records the status of a ReadyForQuery that does not end the client's batch, or that the relay has passed on. `None` keeps

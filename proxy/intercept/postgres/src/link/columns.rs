@@ -29,27 +29,28 @@ pub(crate) fn split_row(
 ) -> io::Result<()> {
     let malformed = || invalid("a malformed row of a write");
     let values = row(message.body()).ok_or_else(malformed)?;
-    let at = values.len().checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
-    for ours in values[at..].chunks(ADDED_COLUMNS) {
-        let text = |n: usize| ours[n].and_then(|v| std::str::from_utf8(v).ok());
-        let oid = |n: usize| text(n).and_then(|t| t.parse::<u32>().ok());
-        if reads > 0 && ours[1].is_none() {
+    let client_columns = values.len().checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
+    let (of_client, added) = values.split_at(client_columns);
+    let (of_each_table, _) = added.as_chunks::<ADDED_COLUMNS>();
+    for &[named_table, storing_table, new_row, old_row] in of_each_table {
+        if reads > 0 && storing_table.is_none() {
             // An outer join found no row in this table.
             continue;
         }
 
         // The first column may have two more values after the OID, each behind a space: the *stamp*, which is when the server
         // last analysed the statement, and the setting `atone.lock_wait`.
-        let mut named = text(0).unwrap_or_default().splitn(3, ' ');
+        let mut named = as_text(named_table).unwrap_or_default().splitn(3, ' ');
         let target = named.next().and_then(|oid| oid.parse().ok());
         let stamp =
             named.next().zip(named.next()).map(|(analysed, lock_wait)| Stamp::read(analysed, lock_wait));
-        let (Some(target), Some(found), Some(row)) = (target, oid(1), ours[2].and_then(decode_hex)) else {
+        let found = as_text(storing_table).and_then(|oid| oid.parse().ok());
+        let (Some(target), Some(found), Some(row)) = (target, found, new_row.and_then(decode_hex)) else {
             return Err(malformed());
         };
 
         // NULL means that the row did not exist before. An empty text means that the old version was not returned.
-        let old = match ours[3] {
+        let old = match old_row {
             None => Before::Absent,
             Some([]) => Before::Unknown,
             Some(digits) => Before::Row(decode_hex(digits).ok_or_else(malformed)?),
@@ -57,11 +58,15 @@ pub(crate) fn split_row(
         capture(CapturedRow { write, target, found, row, old, stamp });
     }
 
-    // The values before `at` are the client's own. A locking read gives the client its row even if there are none.
-    if at > 0 || reads > 0 {
-        build::data_row(reply, &values[..at]);
+    // A locking read gives the client its row even if that has no columns.
+    if !of_client.is_empty() || reads > 0 {
+        build::data_row(reply, of_client);
     }
     Ok(())
+}
+
+fn as_text(value: Option<&[u8]>) -> Option<&str> {
+    std::str::from_utf8(value?).ok()
 }
 
 /// Appends the RowDescription of the client's own columns, if it has any. `reads` is as in `split_row`.

@@ -324,7 +324,10 @@ impl Link {
             if tag == b'S' {
                 self.record_parameters(parameter(&frame[HEADER..]));
             }
-            match (tag == b'A').then(|| self.notifications.must_hold(&frame[HEADER..])).flatten() {
+
+            // A notification may have to wait for the decision of its sender's global transaction.
+            let hold = if tag == b'A' { self.notifications.must_hold(&frame[HEADER..]) } else { None };
+            match hold {
                 Some(hold) => self.notifications.hold(frame, hold),
                 None => self.client.write(&frame).await?,
             }
@@ -336,13 +339,13 @@ impl Link {
     pub(crate) fn open(&mut self, execution: &Execution) {
         let Execution { statement, bind, .. } = execution;
 
-        // The proxy runs a statement of a simple Query in the extended protocol, and gives the client only the replies that a
-        // Query would have. There the server runs all but plain reads before it describes their rows, so `Withhold` delays the
-        // RowDescription. For a statement of the extended protocol, the client's messages have been sent already, unless the
-        // proxy has withheld the Bind.
         if execution.is_simple() {
+            // The proxy runs it in the extended protocol, and gives the client only the replies that a Query would have.
             self.pipeline.parse_query(statement.sent());
             self.pipeline.bind(bind, ReplyAction::DropExceptDiagnostics);
+
+            // In a Query, the server runs all but plain reads before it describes their rows. `Withhold` delays the
+            // RowDescription likewise, so that an error has none before it.
             let action = if statement.runs_before_describing() {
                 ReplyAction::Withhold
             } else {
@@ -350,6 +353,7 @@ impl Link {
             };
             self.pipeline.describe("", action);
         } else if let Delivery::Withheld { described } = self.portals.take_delivery(&bind.portal) {
+            // The server has the client's messages already, apart from a withheld Bind and its Describe.
             self.bind(bind, ReplyAction::Pass);
             if described {
                 self.pipeline.describe("", ReplyAction::Pass);

@@ -61,12 +61,12 @@ impl Notifications {
         let sender = u64::from(u32::from_be_bytes(*body.first_chunk()?));
         let has_branch = |view: &Database| view.has_branch_of_session(sender, Moment::FUTURE);
 
-        // A proxy's view always has the branches of its own sessions, so `peek`, which takes the view as it is, suffices for this
-        // session. Another sender may use another proxy, and its branch may not have reached this view yet. So if the view is not
-        // known to be current, `after_read` assumes an undecided branch (`may_be_speculative`), and asks the leader to confirm.
         let (until, may_be_undecided) = if sender == self.own_process {
+            // A proxy's view always has the branches of its own sessions, so it can be taken as it is.
             (ReadEnd::At(self.view.now()), self.view.peek(has_branch) == Some(true))
         } else {
+            // The sender may use another proxy, and its branch may not have reached this view yet. If the view is not known to be
+            // current, `after_read` assumes an undecided branch, and asks the leader to confirm.
             let after = self.view.after_read(has_branch);
             (after.end, after.may_be_speculative)
         };
@@ -106,7 +106,8 @@ impl Notifications {
         }
         let all = std::mem::take(replies);
         for (tag, frame) in messages(&all) {
-            match (tag == b'A').then(|| self.must_hold(&frame[HEADER..])).flatten() {
+            let hold = if tag == b'A' { self.must_hold(&frame[HEADER..]) } else { None };
+            match hold {
                 Some(hold) => self.hold(Bytes::copy_from_slice(frame), hold),
                 None => replies.extend_from_slice(frame),
             }

@@ -10,8 +10,6 @@
 //!   check may replace it with an error. `RETRACTABLE_BYTES` limits that for a local write.
 //! * The reply of a read at `read_committed` is *held* in a buffer of its own until its check, or until `stream_check` lets a
 //!   part of it pass. `ReplyAction::Hold`, `hold_last`, `held_bytes` and `release_held` belong to this one.
-//!
-//! Likewise, the field `gate` concerns only deadlocks. `Replies::gated` concerns only the isolation level.
 
 use super::{
     copy::forward_copy_data,
@@ -79,7 +77,7 @@ pub(crate) struct Pipeline {
     forwards_notices: bool,
     /// Set while the deadlock monitor may cancel the running statement. The `WriteLog` is the session's record of its writes,
     /// which is told of the resulting error.
-    gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
+    interrupt: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
     /// Ends the running statement's wait for a row lock of a prepared XA branch, which may be a deadlock that nobody else sees.
     prepared_wait: Option<Arc<PreparedWait>>,
     /// Lets the reply that the next run holds back pass in parts.
@@ -94,7 +92,7 @@ impl Pipeline {
 
     /// An empty pipeline that can be interrupted like this one.
     pub(crate) fn beside(&self) -> Self {
-        Self { gate: self.gate.clone(), ..Self::default() }
+        Self { interrupt: self.interrupt.clone(), ..Self::default() }
     }
 
     /// Whether no message is queued.
@@ -118,18 +116,18 @@ impl Pipeline {
     }
 
     /// Begins the period in which the deadlock monitor may interrupt the statement.
-    pub(crate) fn open_gate(
+    pub(crate) fn allow_interrupt(
         &mut self,
-        gate: (Arc<InterruptGate>, Arc<WriteLog>),
+        interrupt: (Arc<InterruptGate>, Arc<WriteLog>),
         wait: Option<Arc<PreparedWait>>,
     ) {
-        self.gate = Some(gate);
+        self.interrupt = Some(interrupt);
         self.prepared_wait = wait;
     }
 
     /// Ends that period. A late cancel cannot hit the next statement: the backend gets it first, and discards it while idle.
-    pub(crate) async fn close_gate(&mut self) {
-        if let Some((gate, _)) = self.gate.take() {
+    pub(crate) async fn forbid_interrupt(&mut self) {
+        if let Some((gate, _)) = self.interrupt.take() {
             gate.close().await;
         }
     }
@@ -318,25 +316,14 @@ impl Pipeline {
         client: &mut Packets,
         reply: &mut Vec<u8>,
     ) -> io::Result<RunResult> {
-        // Send the queue. Without a Sync at its end, a Flush makes the server reply.
-        //
-        // `failure_of_wait` is set if the session's wait for a global lock has failed on the server. It replaces the first error
-        // of this run, which would only say that the transaction is aborted.
         let Some((last, _)) = self.awaited.back() else { return Ok(RunResult::default()) };
+        self.unsynced = *last != Expected::Sync;
+
+        // This is set if the session's wait for a global lock has failed on the server. It replaces the first error of this run,
+        // which would only say that the transaction is aborted.
         let mut failure_of_wait = server.waits.take_failure();
         let database = &mut server.packets;
-        self.unsynced = *last != Expected::Sync;
-        if self.unsynced {
-            build::flush(&mut self.out);
-        }
-        let mut out = std::mem::take(&mut self.out);
-        database.write_while_reading(&out).await?;
-        if out.capacity() <= KEPT_CAPACITY {
-            out.clear();
-            self.out = out;
-        } else {
-            drop(out);
-        }
+        self.send_queue(database).await?;
 
         // While the client's reply may be retracted, its buffer may grow to `retractable_limit`.
         let retractable_limit = self.retractable_limit();
@@ -351,7 +338,8 @@ impl Pipeline {
         // as it buffers rows, and gives it back at the end.
         let mut replies = Replies::new(reply, self.max_captured, std::mem::take(&mut client.buffered));
         while !self.awaited.is_empty() {
-            // Read the next message. A large captured row is skipped if there is no room for it.
+            // Read the next message. During COPY FROM, the client's data is forwarded meanwhile. A large captured row is skipped
+            // if there is no room for it.
             let arrived = if is_in_copy_from {
                 forward_copy_data(database, client).await?
             } else {
@@ -410,12 +398,7 @@ impl Pipeline {
                         replies.release_held(covers_whole_read);
                     }
                     replies.error(error, expected, action);
-                    // The server skips to the next Sync, so only Syncs still get a reply. If the proxy's empty Query
-                    // (`Expected::Nothing`) has failed, nothing is skipped, and each ReadyForQuery is still due.
-                    let has_empty_query_failed = expected == Expected::Nothing;
-                    self.awaited.retain(|(later, _)| {
-                        *later == Expected::Sync || (has_empty_query_failed && later.awaits_ready())
-                    });
+                    self.forget_skipped_messages(expected);
 
                     // The error stays in the client's buffer, because the caller may still replace it or run the statement again.
                     may_retract = true;
@@ -468,9 +451,36 @@ impl Pipeline {
         Ok(ran)
     }
 
+    /// Writes the queued messages to the server. Without a Sync at their end, a Flush makes the server reply.
+    async fn send_queue(&mut self, database: &mut Packets) -> io::Result<()> {
+        if self.unsynced {
+            build::flush(&mut self.out);
+        }
+        let mut out = std::mem::take(&mut self.out);
+        database.write_while_reading(&out).await?;
+
+        // A small buffer is used again.
+        if out.capacity() <= KEPT_CAPACITY {
+            out.clear();
+            self.out = out;
+        }
+        Ok(())
+    }
+
+    /// Stops awaiting the replies that will not come after the error of the message `failed`.
+    ///
+    /// The server skips to the next Sync, so only Syncs still get a reply. If the proxy's empty Query has failed, nothing is
+    /// skipped, and each ReadyForQuery is still due.
+    fn forget_skipped_messages(&mut self, failed: Expected) {
+        let has_empty_query_failed = failed == Expected::Nothing;
+        self.awaited.retain(|(later, _)| {
+            *later == Expected::Sync || (has_empty_query_failed && later.awaits_ready())
+        });
+    }
+
     /// Replaces the error of a cancelled deadlock victim with a deadlock error.
     async fn translate_error(&self, error: Message) -> Message {
-        let Some((gate, write_log)) = &self.gate else { return error };
+        let Some((gate, write_log)) = &self.interrupt else { return error };
         if Fault::read(error.body()).state != CANCELLED {
             return error;
         }

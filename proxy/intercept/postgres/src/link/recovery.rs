@@ -89,8 +89,11 @@ impl Recovery {
             matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') || tag == b'S' && deferred.at_sync
         };
         let Deferred { response, at_sync } = self.deferred.take_if(gets_it)?;
-        // Without `at_sync`, a Bind of an unknown statement gets the server's own error instead, which also ends the transaction.
-        (tag != b'B' || at_sync || is_known()).then_some(response)
+
+        // An error of the server (no `at_sync`) is dropped at the Bind of an unknown statement. The server answers that with an
+        // error of its own, which also ends the transaction.
+        let gets_other_error = tag == b'B' && !at_sync && !is_known();
+        if gets_other_error { None } else { Some(response) }
     }
 }
 

@@ -319,6 +319,7 @@ impl<'a> Replies<'a> {
                 self.start.get_or_insert(self.reply.len());
                 split_description(message, reads, self.reply)?;
             }
+            // If the client's own statement has no result columns, nothing remains of the description, and it gets NoData.
             (b'T', ReplyAction::DescribeRewritten { reads }) => {
                 let before = self.reply.len();
                 split_description(message, reads, self.reply)?;
@@ -341,9 +342,7 @@ impl<'a> Replies<'a> {
     fn completion(&mut self, message: &Message, action: ReplyAction) {
         let is_complete = message.tag == b'C';
 
-        // `is_ours`: the statement is one of the proxy's own, of which the client sees nothing. Here `tag` is the command tag,
-        // such as `UPDATE 3`.
-        let tag = if action.is_ours() { "" } else { command_tag(message.body()) };
+        // A statement without rows still gets its withheld RowDescription, unless it was empty (`I`).
         let passes = matches!(action, ReplyAction::Pass | ReplyAction::PassWithoutNotices);
         if let ReplyAction::Capture { .. } = action {
             self.start();
@@ -351,7 +350,9 @@ impl<'a> Replies<'a> {
             self.reply.append(&mut self.withheld);
         }
 
-        // Record the row count of a client's statement, and whether it has ended the transaction.
+        // Record the row count of a client's statement, and whether it has ended the transaction. Here `tag` is the command tag,
+        // such as `UPDATE 3`. It is not read for one of the proxy's own statements (`is_ours`).
+        let tag = if action.is_ours() { "" } else { command_tag(message.body()) };
         if !action.is_ours() {
             self.ran.completions.push(Completion { offset: self.reply.len(), rows: rows_of(tag) });
             if is_complete && action != ReplyAction::Commits {
@@ -366,24 +367,7 @@ impl<'a> Replies<'a> {
         // Pass the message to the client, hold it back, or keep the rows of the proxy's own query.
         match action {
             ReplyAction::Capture { write, limit, .. } => {
-                self.ran.writes.push(CompletedWrite {
-                    index: write,
-                    reply_offset: self.start.take().unwrap_or_default(),
-                    row_count: rows_of(tag).unwrap_or(0),
-                });
-                self.ran.last_complete = Some(self.reply.len());
-                if !is_complete {
-                    self.ran.suspended.insert(write);
-                }
-                match self.ran.unfetched.get_mut(&write) {
-                    // The client has got as many rows as it asked for. The server would suspend here, not knowing yet whether
-                    // rows remain. So the client gets PortalSuspended, and the CommandComplete waits for a later Execute.
-                    Some(rest) if is_complete && limit > 0 && rest.given >= limit => {
-                        rest.frames.push_back(message.frame.to_vec());
-                        build::suspended(self.reply);
-                    }
-                    _ => self.reply.extend(&message.frame),
-                }
+                self.captured_completion(message, write, limit, rows_of(tag).unwrap_or(0))
             }
             ReplyAction::Keep | ReplyAction::KeepLast(_) => {
                 self.ran.kept.push(std::mem::take(&mut self.rows))
@@ -409,6 +393,27 @@ impl<'a> Replies<'a> {
                 self.reply.extend(&message.frame);
             }
             _ => {}
+        }
+    }
+
+    /// Records the end of the captured statement with the index `write`, and gives the client its last message. `limit` is the
+    /// row limit of the client's Execute, or 0 for all rows.
+    fn captured_completion(&mut self, message: &Message, write: usize, limit: usize, row_count: u64) {
+        let is_complete = message.tag == b'C';
+        let reply_offset = self.start.take().unwrap_or_default();
+        self.ran.writes.push(CompletedWrite { index: write, reply_offset, row_count });
+        self.ran.last_complete = Some(self.reply.len());
+        if !is_complete {
+            self.ran.suspended.insert(write);
+        }
+        match self.ran.unfetched.get_mut(&write) {
+            // The client has got as many rows as it asked for. The server would suspend here, not knowing yet whether rows
+            // remain. So the client gets PortalSuspended, and the CommandComplete waits for a later Execute.
+            Some(rest) if is_complete && limit > 0 && rest.given >= limit => {
+                rest.frames.push_back(message.frame.to_vec());
+                build::suspended(self.reply);
+            }
+            _ => self.reply.extend(&message.frame),
         }
     }
 

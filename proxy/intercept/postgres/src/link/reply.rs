@@ -33,16 +33,24 @@ impl Reply {
     /// before that message, and an error of the commit replaces it.
     pub(crate) fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
         // `flushed` says that a part of the reply was sent meanwhile, so an earlier offset is no longer valid.
-        self.overflows += u64::from(ran.flushed);
-        self.complete = ran.last_complete.or(self.complete.filter(|_| !ran.flushed));
+        if ran.flushed {
+            self.overflows += 1;
+            self.complete = None;
+        }
+        self.complete = ran.last_complete.or(self.complete);
         let error = ran.error.as_ref().filter(|error| error.is_forwarded).map(|error| &error.message.frame);
 
-        // Insert the notices before that CommandComplete. In any other case they go to the end, before any error.
         if !ran.commit_notices.is_empty() {
-            let complete = self.complete.filter(|_| is_query && !in_block);
-            let at = complete.unwrap_or(self.bytes.len().saturating_sub(error.map_or(0, Bytes::len)));
-            ran.last_complete = complete.map(|at| at + ran.commit_notices.len()).or(ran.last_complete);
-            self.complete = ran.last_complete.or(self.complete);
+            let at = match self.complete {
+                // The notices go before that CommandComplete, which moves it.
+                Some(complete) if is_query && !in_block => {
+                    self.complete = Some(complete + ran.commit_notices.len());
+                    ran.last_complete = self.complete;
+                    complete
+                }
+                // In any other case they go to the end, before any error.
+                Some(_) | None => self.bytes.len().saturating_sub(error.map_or(0, Bytes::len)),
+            };
             self.bytes.splice(at..at, ran.commit_notices.drain(..));
         }
 

@@ -53,9 +53,12 @@ impl Held {
 /// Why a reply of `result` bytes cannot be buffered: it exceeds the limit, or the memory budget has no room. `None` if it can.
 /// `all` is the size of all buffers that `charge` pays for. The charge rises to that size, and is released after an overflow.
 pub(super) fn overflow_of(result: usize, all: usize, charge: &mut Charge) -> Option<Overflow> {
-    let overflow = match result > BUFFER_LIMIT {
-        true => Overflow::Limit,
-        false => charge.raise_to(all).err().map(|_| Overflow::Budget)?,
+    let overflow = if result > BUFFER_LIMIT {
+        Overflow::Limit
+    } else if charge.raise_to(all).is_err() {
+        Overflow::Budget
+    } else {
+        return None;
     };
     charge.release();
     Some(overflow)

@@ -161,12 +161,14 @@ impl SessionSettings {
     /// Whether a write of the open transaction is known to have run while this setting had another value than `value`.
     ///
     /// For example, a client writes under the time zone `UTC`, and sets `Europe/Paris` in a later batch. This is then true for
-    /// `Europe/Paris`. Two values are compared: the last reported one, if a write came in an earlier batch, and any that has been
-    /// replaced since that write.
+    /// `Europe/Paris`.
     pub(crate) fn has_written_under_other(&self, name: &str, value: &str) -> bool {
-        self.writes == GlobalWrites::InEarlierBatch
-            && self.get(name).is_some_and(|reported| reported != value)
-            || self.replaced_after_write.iter().any(|(setting, old)| setting == name && old != value)
+        // If the change has come in this batch, the server has not reported it yet, so the reported value is that of the write.
+        let is_changed_in_this_batch = self.writes == GlobalWrites::InEarlierBatch
+            && self.get(name).is_some_and(|reported| reported != value);
+        let was_changed_earlier =
+            self.replaced_after_write.iter().any(|(setting, old)| setting == name && old != value);
+        is_changed_in_this_batch || was_changed_earlier
     }
 
     /// A query has returned `atone.lock_wait`. Fails if the value is invalid.

@@ -129,8 +129,7 @@ impl Handles {
     }
 
     /// At the end of a batch, which is the client's messages up to a Sync, moves each new handle to the statement with the same
-    /// identity. Returns the names of the statements to close. A statement that `has_portal`, which means that the client has
-    /// bound it, must stay, since the proxy may bind it again, so its handle waits for a later batch.
+    /// identity. Returns the names of the statements to close. `has_portal` says whether the client has bound a statement.
     pub(crate) fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
         self.undescribed.clear();
         let mut closed = Vec::new();
@@ -151,6 +150,8 @@ impl Handles {
             // `'now'`.
             let keeps_older = !newcomer.needs_own_statement && !older.is_outdated;
             let loser = if keeps_older { &newer.name } else { &older.name };
+
+            // A statement with a portal must stay, because the proxy may bind it again. The handle moves in a later batch.
             if has_portal(loser.as_bytes()) {
                 self.statements.insert(newcomer.id, newer);
                 self.described.push(newcomer);

@@ -217,6 +217,7 @@ impl Statements {
         if let Some(statement) = self.get(name) {
             statement.hides(hidden);
         } else if let Ok(name) = std::str::from_utf8(name) {
+            // The statement was prepared in SQL. With any such effect, it no longer counts as a read.
             self.sql_only_reads.entry(name.into()).and_modify(|reads| *reads &= hidden == Hidden::default());
             if hidden.locks {
                 self.sql_locking_reads.insert(name.into());
@@ -295,8 +296,9 @@ impl Statements {
     /// Records a Parse. `is_late`: it follows an Execute of the same batch.
     pub(crate) fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
         self.observe(statement);
-        // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped. `sent` is a
-        // statement's text, and with the same text there is nothing to restore.
+
+        // A Parse under a name in use will fail, and the old statement must then come back. There is nothing to restore if its
+        // text (`sent`) is the same, or for the unnamed statement, which even a failed Parse drops.
         let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
         self.unanswered.push_back(before.map(|statement| Replaced { name: name.to_vec(), statement }));
         self.replace(name, statement, is_late);

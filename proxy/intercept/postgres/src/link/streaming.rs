@@ -56,11 +56,17 @@ impl StreamCheck {
         )
         .await;
 
-        // Until the server has confirmed the names, `stock` may mean a *namesake* in another schema, and not the table that was
-        // checked. So no namesake may have changed either. `peek` gives `None` without a current lock view, and the finding then decides.
-        finding.lets_rows_pass(undecided, self.xid)
-            && (self.are_names_confirmed
-                || undecided.view().peek(|view| view.has_changed_namesake(self.since, &self.names, is_known))
-                    != Some(true))
+        if !finding.lets_rows_pass(undecided, self.xid) {
+            return false;
+        }
+        if self.are_names_confirmed {
+            return true;
+        }
+
+        // `stock` may mean a *namesake* in another schema, and not the table that was checked. So no namesake may have changed
+        // either. `peek` gives `None` without a current lock view, and the finding then decides.
+        let has_changed_namesake =
+            undecided.view().peek(|view| view.has_changed_namesake(self.since, &self.names, is_known));
+        has_changed_namesake != Some(true)
     }
 }

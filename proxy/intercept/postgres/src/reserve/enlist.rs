@@ -29,14 +29,14 @@ pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, state
         _ if statement.calls() => statement.plan.words().to_owned(),
         Class::Write(write) => {
             // `targets` has the session's resolved names. Its guess is the table that the name probably means.
-            let oid = targets.guess(&statement.tables()[0]).flatten();
+            let oid = targets.guess(&statement.tables()[0]).oid();
             // If the catalog fails, the branch's registration enlists the remaining tables.
             let entry = entry_of(resource, oid).await.ok().flatten();
-            let Some(entry) = entry.filter(|entry| {
-                entry.as_postgres().has_triggers || write.verb == Verb::Delete && !entry.cascades.is_empty()
-            }) else {
+            let Some(entry) = entry else { return };
+            let may_cascade = write.verb == Verb::Delete && !entry.cascades.is_empty();
+            if !entry.as_postgres().has_triggers && !may_cascade {
                 return;
-            };
+            }
             entry.name.clone()
         }
         _ => return,

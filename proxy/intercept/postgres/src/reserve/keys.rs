@@ -20,8 +20,8 @@ use crate::{
     link::{ADDED_COLUMNS, Link, Stop},
     results::keys_of,
     round_trip::{Extent, Place, recurring_query, side_query, side_query_keeping},
-    statement::{Execution, Param, TablePlan},
-    transaction::{NamedRows, Transaction, may_be_plain},
+    statement::{Execution, Param, Statement, TablePlan},
+    transaction::{NameGuess, NamedRows, Transaction, may_be_plain},
 };
 use atone_protocol::Xid;
 use atone_proxy_branch::resource::Resource;
@@ -32,7 +32,7 @@ use atone_sql::{
     condition::Conditions,
     decode_hex,
     postgres::{Class, Filled, Verb, quote},
-    table::{Intent, KeyPart},
+    table::{Intent, KeyPart, Table},
 };
 use atone_undo_log::images::postgres::{ExpectedRows, Folds, KeySources, ProposedRows};
 use std::sync::Arc;
@@ -80,8 +80,8 @@ pub(crate) async fn table_named(
     name: &str,
 ) -> Result<Option<Arc<Entry>>, Stop> {
     // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline. So within an implicit
-    // transaction the server is asked only if that may have changed what names mean (`have_moved`).
-    let may_query = Place::before_statement(link) != Place::Implicit || txn.targets.have_moved();
+    // transaction the server is asked only if that may have changed what names mean.
+    let may_query = Place::before_statement(link) != Place::Implicit || txn.targets.may_have_changed_names();
     find_table(link, txn, name, may_query).await
 }
 
@@ -94,14 +94,12 @@ pub(crate) async fn find_table(
 ) -> Result<Option<Arc<Entry>>, Stop> {
     // Try the cache first. `may_be_plain` is false for a name that cannot be resolved, such as one with a database prefix.
     let cached = txn.targets.guess(name);
-    let has_meant_no_table = cached == Some(None);
-    if has_meant_no_table || !may_be_plain(link, name) {
+    if cached == NameGuess::NoTable || !may_be_plain(link, name) {
         return Ok(None);
     }
 
     // A table that DDL has locked gets no entry, because the statement must wait for it in the server.
-    let cached_oid = cached.flatten();
-    let entry = entry_unless_locked(&link.resource, cached_oid).await?;
+    let entry = entry_unless_locked(&link.resource, cached.oid()).await?;
     let place = Place::before_statement(link);
 
     // Otherwise ask the server. After DDL in this transaction (`has_ddl`), the name may mean a table that the service account
@@ -110,7 +108,8 @@ pub(crate) async fn find_table(
         return Ok(entry);
     }
     let oid = Box::pin(resolve_name(link, txn, place, name)).await?;
-    // After an error the query has not run, and neither will the statement.
+
+    // After an error the query has not run, so its `None` must not be cached as "no table".
     if oid.is_some() || link.can_run() {
         txn.targets.guessed(name, oid);
     }
@@ -308,6 +307,7 @@ impl<'a> ExpectedKeys<'a> {
             Some(_) | None => side_query_keeping(link, txn, place, &query.sql, &params, wanted).await?,
         };
 
+        // Decode the keys of each table. The proxy's columns are at the end of each row, so the tables are counted from the last.
         for (tables_after, entry) in self.tables.entries().iter().rev().enumerate() {
             let Some(entry) = entry else { continue };
             let records: Vec<_> = rows.iter().filter_map(|row| record_in(row, tables_after)).collect();
@@ -399,15 +399,28 @@ pub(crate) async fn rows_named_by(
     if !is_understood || !txn.checks_local_writes(link) || txn.targets.has_ddl() {
         return Ok(None);
     }
-    let Some(entry) = entry_unless_locked(&link.resource, txn.targets.guess(name).flatten()).await? else {
+    let Some(entry) = entry_unless_locked(&link.resource, txn.targets.guess(name).oid()).await? else {
         return Ok(None);
     };
     let Ok(table) = &entry.table else { return Ok(None) };
+    if !row_keys_suffice(statement, &entry, table) {
+        return Ok(None);
+    }
+    let tables = link.plans.on_tables(plan, &[Some(entry.clone())]);
+    let (locks, named) = ExpectedKeys { execution, rows, tables }.given();
+    if named != Named::All || locks.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(NamedRows { table: entry, locks }))
+}
+
+/// Whether the keys of its rows are all that a statement must check for global locks. That is not so if it may change another
+/// unique or referenced value. `DELETE … WHERE id = 1` also removes the row's `email`, which an undecided child may reference.
+fn row_keys_suffice(statement: &Statement, entry: &Entry, table: &Table) -> bool {
     let is_in_row_key = |part: &KeyPart| table.key.parts.contains(part);
 
-    // The row keys suffice only if the statement can change no other unique or referenced value. `derived` has the keys that
-    // involve more than stored columns, such as a unique index on an expression.
-    let needs_no_other_key = match statement.class() {
+    // `derived` has the keys that involve more than stored columns, such as a unique index on an expression.
+    match statement.class() {
         // A trigger may assign any column.
         Class::Write(write) if write.verb == Verb::Update => {
             entry.as_postgres().trigger_bodies.is_empty()
@@ -418,16 +431,7 @@ pub(crate) async fn rows_named_by(
             table.derived.is_empty() && table.referenced.iter().flat_map(|key| &key.parts).all(is_in_row_key)
         }
         // A locking read qualifies unless it also returns rows of tables that it does not lock.
-        Class::Locking(Some(_)) => !plan.traits.reads_unlocked_tables,
+        Class::Locking(Some(_)) => !statement.plan.traits.reads_unlocked_tables,
         _ => false,
-    };
-    if !needs_no_other_key {
-        return Ok(None);
     }
-    let tables = link.plans.on_tables(plan, &[Some(entry.clone())]);
-    let (locks, named) = ExpectedKeys { execution, rows, tables }.given();
-    if named != Named::All || locks.is_empty() {
-        return Ok(None);
-    }
-    Ok(Some(NamedRows { table: entry, locks }))
 }

@@ -25,7 +25,7 @@ mod waiting;
 use super::{
     link::{Link, Stop},
     round_trip::Place,
-    statement::{Execution, is_counter_update},
+    statement::{Execution, Statement, is_counter_update},
     transaction::Transaction,
 };
 use crate::error;
@@ -108,34 +108,22 @@ pub(crate) async fn reserve(
     let statement = &execution.statement;
     let mut reserved = Reserved::default();
 
-    // Wait for the rows that the statement's own plan expects. The conditions, in order:
-    // * No earlier error keeps the statement from running.
-    // * The session is in a global transaction, or its local writes are checked.
-    // * The mode is not XA, in which the server's row locks last until the decision.
-    // * The text is UTF-8, and has no `SKIP LOCKED`, which must not wait.
-    // * `are_possible` is false only in tests.
-    let waits = link.can_run()
-        && txn.captures(link)
-        && link.resource.backend.mode() != Mode::Xa
-        && statement.is_utf8()
-        && statement.plan.skipped_tables().is_empty()
-        && txn.reservations.are_possible();
+    // Wait for the rows that the statement's own plan expects.
+    let waits = waits_for_rows(link, txn, statement);
     if waits && let Some(rows) = statement.plan.expected_rows() {
         reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
 
-    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, the prepared statement that it runs counts.
-    // `own_searches` is `None` if no such wait is needed. Otherwise it says whether the conditions in the statement's own text
-    // need this wait too.
-    let executed =
-        link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
-    let effective = executed.as_ref().unwrap_or(execution);
-    if waits
-        && let Some(own) =
-            unplanned::own_searches(txn, &effective.statement, executed.is_some(), reserved.table_code)
-    {
-        let searcher = Searcher { execution: effective, is_prepared: executed.is_some() };
-        reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, searcher, own)).await?.map(Box::new);
+    // Wait for the hidden rows of its routines, triggers and views. The text of an EXECUTE shows no table, so the prepared
+    // statement takes its place from here on, unless that has `SKIP LOCKED`.
+    let prepared =
+        link.executed_by(statement).filter(|prepared| prepared.statement.plan.skipped_tables().is_empty());
+    let searcher = match &prepared {
+        Some(prepared) => Searcher { execution: prepared, is_prepared: true },
+        None => Searcher { execution, is_prepared: false },
+    };
+    if waits {
+        reserved.unplanned_rows = wait_for_unplanned_rows(link, txn, searcher, reserved.table_code).await?;
     }
 
     // Above READ COMMITTED, a transaction block keeps its snapshot, and cannot see the rows that an undo has restored since
@@ -144,11 +132,41 @@ pub(crate) async fn reserve(
         if link.block.is_explicit()
             && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
         {
-            Box::pin(check_old_snapshot(link, txn, effective, check)).await?;
+            Box::pin(check_old_snapshot(link, txn, searcher.execution, check)).await?;
         }
     }
     link.proceed()?;
     Ok(reserved)
+}
+
+/// Whether the statement waits for any rows before it runs.
+fn waits_for_rows(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    // No earlier error keeps the statement from running.
+    link.can_run()
+        // The session is in a global transaction, or its local writes are checked.
+        && txn.captures(link)
+        // In the mode XA the server's own row locks last until the decision, so the statement waits there.
+        && link.resource.backend.mode() != Mode::Xa
+        && statement.is_utf8()
+        // A statement with `SKIP LOCKED` must not wait.
+        && statement.plan.skipped_tables().is_empty()
+        // This is false only in tests.
+        && txn.reservations.are_possible()
+}
+
+/// Waits for the rows that are hidden from the statement's unplanned searches. Returns the check for them, if there are any.
+async fn wait_for_unplanned_rows(
+    link: &mut Link,
+    txn: &mut Transaction,
+    searcher: Searcher<'_>,
+    table_code: TableCode,
+) -> Result<Option<Box<MissCheck>>, Stop> {
+    // The searches of the code that the statement runs always count. `OwnSearches` says whether those in its own text count too:
+    // * `Wanted`: they do, because nothing was reserved for them, as for a MERGE.
+    // * `Awaited`: they do not, because `find_and_wait` has covered them, as for an UPDATE of a table with a trigger.
+    let Some(own_searches) = unplanned::own_searches(txn, searcher, table_code) else { return Ok(None) };
+    let check = Box::pin(unplanned::wait(link, txn, searcher, own_searches)).await?;
+    Ok(check.map(Box::new))
 }
 
 /// Finds the keys that the statement is expected to lock, and waits until they are reserved.
@@ -213,27 +231,30 @@ async fn find_and_wait(
     let is_nowait = rows.is_nowait();
     let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
 
-    // If the given keys are all its keys, one request suffices. There are two exceptions, in which the statement must first see
-    // whether its row matches at all. One is `NOWAIT`. The other is an exclusive lock in a table with counters, which is not
-    // worth waiting for if the row does not match (`may_spare_counter`).
+    // If the given keys are all its keys, one reservation usually suffices. Two kinds of statement go on to `RowWait` instead:
+    // * One with `NOWAIT`. A reservation would wait, so it makes none.
+    // * One that wants an exclusive lock on a row with counters, such as `DELETE … WHERE id = 7 AND n = 0`. It first reads
+    //   whether the row matches. Two transactions that share the row's counter lock would otherwise deadlock, even if neither
+    //   deletes the row.
     let may_spare_counter =
         mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given);
-    if named == Named::All && !is_nowait && !may_spare_counter {
-        // `Wait::Visible` is a wait for rows that are not hidden. `reserve` returns true if it had to wait, and the snapshot may
-        // then need renewing. The empty set says that no transaction has hidden a row.
-        if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
-            Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
+    let is_one_reservation_enough = named == Named::All && !is_nowait && !may_spare_counter;
+    if is_one_reservation_enough {
+        let has_waited = waiting.reserve(mode.applied_to(given), Wait::Visible).await?;
+        if has_waited {
+            let holders_of_hidden_rows = BTreeSet::new();
+            Box::pin(waiting.before_next_round(&holders_of_hidden_rows)).await?;
         }
         let own_rows = named_keys.map(|keys| MissCheck::of_named_rows(&link.resource.undecided, xid, keys));
         return Ok(Reserved { own_rows, table_code, selected, ..Reserved::default() });
     }
 
-    // Otherwise read the other keys, and look for hidden rows. A reserved unique key needs no such search.
-    let conditions = if named == Named::Nothing || is_nowait {
-        expected.tables.locked_rows().clone()
-    } else {
-        TableUses::default()
-    };
+    // Otherwise `RowWait` reads the other keys, and searches for the rows that are hidden from `conditions`. The reservation of a
+    // given key waits for that key's holder even if the row is hidden, which makes the search unnecessary. With `NOWAIT` nothing
+    // is reserved, so only the search can find such a row.
+    let reserves_given_key = named != Named::Nothing && !is_nowait;
+    let conditions =
+        if reserves_given_key { TableUses::default() } else { expected.tables.locked_rows().clone() };
     waiting.has_limit = conditions.has_limit();
     let resource = waiting.link.resource.clone();
     let wait = RowWait {
@@ -297,7 +318,9 @@ impl Waiter for Waiting<'_> {
     /// Renews the snapshot after a wait, if possible. `holders` are the transactions that had hidden matching rows. A transaction
     /// that keeps its snapshot cannot see a row that an undo has brought back, so it fails unless they have all committed.
     async fn before_next_round(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
-        // Without hidden rows the snapshot is renewed only at the start of a block.
+        // A kept snapshot is renewed by beginning the block again, which is possible only before its first statement. Later,
+        // `renew_snapshot` could only tell whether the snapshot is kept, and that matters only for hidden rows. If a visible row
+        // has been undone, the server itself fails the statement with a serialization error.
         if holders.is_empty() && !self.txn.is_at_start(self.link) {
             return Ok(());
         }

@@ -22,7 +22,7 @@ use crate::{
     link::{Link, Stop},
     round_trip::{Place, side_query},
     statement::{Execution, FoundSearches, Param, Statement},
-    transaction::{SearchPath, Transaction},
+    transaction::{NameGuess, SearchPath, Transaction},
 };
 use atone_proxy_database::Reach;
 use atone_proxy_io::wire::postgres::text_at;
@@ -56,22 +56,21 @@ pub(super) enum TableCode {
 /// Decides which of a statement's searches need this wait. `Wanted`: those in its own text do, as well as those of the code that
 /// it reaches. `Awaited`: only those of that code do, because the ordinary reservation has waited for its own rows. `None`: it
 /// needs no wait.
-///
-/// `is_prepared`: EXECUTE runs the statement, so no reservation has waited for its rows.
 pub(super) fn own_searches(
     txn: &Transaction,
-    statement: &Statement,
-    is_prepared: bool,
+    searcher: Searcher<'_>,
     table_code: TableCode,
 ) -> Option<OwnSearches> {
-    // `guess` gives what a name has lately meant. `Some(None)` says that it has meant no table, and `None` that this is not
-    // known.
-    let names_no_table = || statement.tables().iter().any(|name| txn.targets.guess(name) == Some(None));
+    let statement = &searcher.execution.statement;
+
+    let names_no_table =
+        || statement.tables().iter().any(|name| txn.targets.guess(name) == NameGuess::NoTable);
     match statement.class() {
         // These statements write rows that their text does not show, such as MERGE, CALL and COPY, so nothing was reserved for
         // them.
         Class::Counted(Counted::Plain | Counted::Procedure | Counted::Copy) => Some(OwnSearches::Wanted),
-        Class::Write(_) | Class::Locking(_) if is_prepared => Some(OwnSearches::Wanted),
+        // Nothing was reserved for a statement that EXECUTE runs either.
+        Class::Write(_) | Class::Locking(_) if searcher.is_prepared => Some(OwnSearches::Wanted),
         // The name may be a view. An insert searches rows only if it may skip one, as with `ON CONFLICT DO NOTHING`.
         Class::Write(write)
             if names_no_table() && (write.verb != Verb::Insert || statement.plan.may_skip_inserts()) =>
@@ -89,8 +88,8 @@ pub(super) fn own_searches(
 #[derive(Clone, Copy)]
 pub(super) struct Searcher<'a> {
     pub execution: &'a Execution,
-    /// SQL's EXECUTE runs it. An ordinary INSERT has a check afterwards for the rows that it skips as duplicates, but this one
-    /// has none.
+    /// The client has sent an EXECUTE, and `execution` is the prepared statement that it runs. Such a statement gets no
+    /// reservation, and an INSERT gets no check for the rows that it skips as duplicates.
     pub is_prepared: bool,
 }
 
@@ -258,7 +257,7 @@ pub(crate) async fn search_path(
 pub(crate) fn may_query_before(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     *statement.class() != Class::Counted(Counted::Procedure)
         || Place::before_statement(link) != Place::Implicit
-        || txn.targets.have_moved()
+        || txn.targets.may_have_changed_names()
 }
 
 /// Adds the tables that a search may use.
@@ -284,15 +283,17 @@ async fn add_search(
     // Resolve the name. If it is no table that the client can use, decide which tables it may stand for.
     let may_query = may_query_before(link, txn, &execution.statement);
     let Some(entry) = find_table(link, txn, &search.written, may_query).await? else {
+        // The tables of a known view have searches of their own.
         if backend.side_effects().stored_code.may_be_view(search) {
-            // The name may be a known view, whose tables have searches of their own.
-        } else if search.origin != Origin::Statement {
+            return Ok(());
+        }
+        if search.origin != Origin::Statement {
             // The code may use a table that the client cannot.
             uses.namesakes.push(namesakes(None));
         } else if Box::pin(is_view(link, txn, &search.written)).await? {
             // The view's definition is not known, so it may use any table.
             uses.namesakes.push(Namesakes::all(search.row_use));
-        } else if txn.targets.guess(&search.written).is_none() {
+        } else if txn.targets.guess(&search.written) == NameGuess::Unknown {
             // The server could not be asked what the name means.
             uses.namesakes.push(namesakes(None));
         }

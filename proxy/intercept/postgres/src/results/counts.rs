@@ -35,13 +35,14 @@ pub(crate) fn set_baseline(
 ) -> Result<(), ClientError> {
     // The query's last column is the session's `atone.lock_wait`. An invalid value is an error, but the counts are recorded all
     // the same.
-    let is_valid = link.settings.lock_wait_returned(rows);
+    let lock_wait_result = link.settings.lock_wait_returned(rows);
     let counts = match Counters::read_baseline(rows) {
         Some(counts) => Ok(counts),
         None => without_counts(link, txn),
     };
-    let counted = counts.map(|counts| txn.writes.counters.begin(request.tables.clone(), counts));
-    is_valid.and(counted)
+    let counts_result = counts.map(|counts| txn.writes.counters.begin(request.tables.clone(), counts));
+    lock_wait_result?;
+    counts_result
 }
 
 /// The counts to assume if `track_counts` is off. In a global transaction that is an error, because uncaptured changes would go
@@ -79,22 +80,15 @@ pub(crate) async fn compare_counts(
     let all = txn.writes.counters.check(counts, Counters::has_written(rows));
     let mut in_catalogs = Vec::new();
     for uncaptured in &all {
-        // `note_counted` returns whether the change belongs to large objects. A local transaction may still join a global one, so
-        // its large objects are noted too. A change to an existing one (`has_other_change`) cannot be undone, and needs an XA
-        // branch. It is refused if the mode allows none (`may_prepare`).
-        let noted = if !large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all) {
-            if !txn.checks_local_writes(link) && temporary_tables::may_explain(uncaptured) {
-                in_catalogs.push(uncaptured.clone());
-                continue;
-            }
-            note_uncaptured(link, txn, uncaptured).await
-        } else if txn.writes.large_objects.has_other_change
-            && txn.binding.is_bound()
-            && !link.resource.backend.mode().may_prepare()
-        {
-            Err(large_objects::refusal())
-        } else {
+        // A local transaction may still join a global one, so its large objects are noted too.
+        let is_large_object = large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all);
+        let noted = if is_large_object {
+            check_large_objects(link, txn)
+        } else if !txn.checks_local_writes(link) && temporary_tables::may_explain(uncaptured) {
+            in_catalogs.push(uncaptured.clone());
             Ok(())
+        } else {
+            note_uncaptured(link, txn, uncaptured).await
         };
         if let Err(failure) = noted {
             // A COMMIT that is skipped because of this error must still end the transaction.
@@ -103,6 +97,18 @@ pub(crate) async fn compare_counts(
         }
     }
     Ok(in_catalogs)
+}
+
+/// Fails if a global transaction has changed a large object that existed before. That cannot be undone, so it is allowed only
+/// where the branch can become an XA branch.
+fn check_large_objects(link: &Link, txn: &Transaction) -> Result<(), ClientError> {
+    if txn.writes.large_objects.has_other_change
+        && txn.binding.is_bound()
+        && !link.resource.backend.mode().may_prepare()
+    {
+        return Err(large_objects::refusal());
+    }
+    Ok(())
 }
 
 /// Marks a table with uncaptured changes, which is searched at commit.

@@ -14,7 +14,7 @@ use crate::{
     transaction::{Running, Transaction, disproved, says_uncounted},
 };
 use atone_proxy_branch::ClientError;
-use atone_proxy_io::wire::postgres::Fault;
+use atone_proxy_io::wire::postgres::{Fault, Message};
 
 /// The SQLSTATE `undefined_column`.
 const UNDEFINED_COLUMN: &str = "42703";
@@ -51,35 +51,57 @@ pub(crate) fn explain_error(
         link.statements.own.forget_reused();
     }
 
-    // With `is_forwarded`, the client's own statement has failed, and the error is in the reply already. It stays there, unless
-    // the session is in a global transaction (`is_bound`) and the proxy's rewriting has caused it.
     if *is_forwarded {
-        let failure = match unfinished.filter(|_| txn.binding.is_bound()) {
-            // The proxy has reused a prepared statement of its own, whose result type DDL has changed. The client has not
-            // prepared that statement, so it would not expect the server's error. It gets the proxy's error for a changed table
-            // (`mispredicted`), and the cached table definitions are dropped.
-            Some(running) if running.is_reused && fault.routine == REVALIDATION => {
-                backend_of(&link.resource).forget_tables();
-                Some(mispredicted(txn, &running.execution.statement))
-            }
-            Some(_) => uncapturable(&fault).map(error::unprotected),
-            None => None,
-        };
-        let Some(failure) = failure else {
-            // The proxy may have kept the client's Parse from the server, and sent a Describe of its own statement instead. If
-            // that has failed, the error's position must be moved to the client's text.
-            if ran.fails_withheld_parse {
-                link.withheld_parse_failed(error);
-            }
-            return link.recovery.failed();
-        };
+        explain_statement_error(link, txn, ran, error, &fault, unfinished);
+    } else {
+        explain_own_query_error(link, txn, ran, error, &fault);
+    }
+}
 
-        // Replace the server's error, which is at the end of the reply.
+/// Handles an error of the client's own statement, which is in the reply already. It stays there, unless the session is in a
+/// global transaction and the proxy's rewriting has caused it.
+fn explain_statement_error(
+    link: &mut Link,
+    txn: &mut Transaction,
+    ran: &RunResult,
+    error: &Message,
+    fault: &Fault,
+    unfinished: Option<&Running>,
+) {
+    let replacement = match unfinished.filter(|_| txn.binding.is_bound()) {
+        // The proxy has reused a prepared statement of its own, whose result type DDL has changed. The client has not prepared
+        // that statement, so it would not expect the server's error. It gets the proxy's error for a changed table
+        // (`mispredicted`), and the cached table definitions are dropped.
+        Some(running) if running.is_reused && fault.routine == REVALIDATION => {
+            backend_of(&link.resource).forget_tables();
+            Some(mispredicted(txn, &running.execution.statement))
+        }
+        Some(_) => uncapturable(fault).map(error::unprotected),
+        None => None,
+    };
+    if let Some(replacement) = replacement {
+        // The server's error is at the end of the reply.
         link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
-        return link.refuse(&failure);
+        return link.refuse(&replacement);
     }
 
-    // One of the proxy's own queries has failed, which makes the server skip the client's COMMIT too.
+    // The proxy may have kept the client's Parse from the server, and sent a Describe of its own statement instead. If that has
+    // failed, the error's position must be moved to the client's text.
+    if ran.fails_withheld_parse {
+        link.withheld_parse_failed(error);
+    }
+    link.recovery.failed();
+}
+
+/// Handles an error of one of the proxy's own queries, of which the client has got nothing so far.
+fn explain_own_query_error(
+    link: &mut Link,
+    txn: &mut Transaction,
+    ran: &RunResult,
+    error: &Message,
+    fault: &Fault,
+) {
+    // The error makes the server skip the client's COMMIT too.
     link.recovery.commit_refused();
     if ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state)) {
         // The client must see a cancel or shutdown (class 57), an internal server error (class XX) and a deadlock (40P01).
@@ -95,8 +117,12 @@ pub(crate) fn explain_error(
     // Some of the proxy's queries fail on purpose: if a statement that was taken for a read has written a table, or if
     // `track_counts` is off. `disproved` reads that table's name from the message. The client's last CommandComplete is then
     // removed, so that its statement fails.
-    let disproof = disproved(&fault.message).map(error::written_by_read);
-    match disproof.or_else(|| says_uncounted(&fault.message).then(|| error::unprotected(UNCOUNTED))) {
+    let intended_failure = match disproved(&fault.message) {
+        Some(table) => Some(error::written_by_read(table)),
+        None if says_uncounted(&fault.message) => Some(error::unprotected(UNCOUNTED)),
+        None => None,
+    };
+    match intended_failure {
         Some(failure) => {
             link.reply.bytes.truncate(ran.last_complete.unwrap_or(usize::MAX));
             link.refuse(&failure);

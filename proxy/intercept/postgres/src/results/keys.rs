@@ -14,7 +14,7 @@ use super::returned::{Returned, folds_of, keys_of};
 use crate::{
     catalog::{FIRST_USER_OID, entry_of},
     error,
-    link::Link,
+    link::{CapturedRow, Link},
     transaction::{RowImages, UncapturedChange, WriteSet, add_returned_rows},
 };
 use atone_proxy_branch::{Before, ClientError};
@@ -24,7 +24,7 @@ use atone_sql::{
     postgres::{Verb, Write},
     table::{Captured, Row, Table},
 };
-use atone_undo_log::images::postgres::Folds;
+use atone_undo_log::images::postgres::{Folds, Layout};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The OIDs of pg_attribute, pg_class, pg_constraint, pg_inherits, pg_rewrite and pg_trigger.
@@ -69,10 +69,7 @@ pub(crate) async fn record_keys(
         return Ok(());
     };
 
-    // Compute the rows' keys. A table that inherits from this one (an *heir*) has its own key, so it is marked as a whole below.
-    // A partition's rows count as the table's own. `folds` are the parts of keys that only the server can compute.
-    let mut heir_oids = BTreeSet::new();
-    let mut keys = Vec::with_capacity(rows.len());
+    // Have the server compute the parts of the keys that the proxy cannot (`folds`). A partition's rows count as the table's own.
     let own_rows = rows.iter().filter(|row| row.found == target || layout.partitioned);
     let with_index_values = true;
     let folds = match folds_of(&link.resource, requested, &entry, own_rows, with_index_values).await {
@@ -83,26 +80,11 @@ pub(crate) async fn record_keys(
         folds => folds.map_err(|e| ClientError::backend(&e))?,
     };
 
-    // The lock check needs only a row's keys, so its values are dropped.
-    let key_of = |bytes: &Vec<u8>| {
-        let captured = keys_of(requested, &entry, bytes, &folds)?;
-        Some(Captured { row: Row(Vec::new()), ..captured })
+    let Some(DecodedKeys { keys, heir_oids }) = decode_keys(rows, target, requested, &entry, layout, &folds)
+    else {
+        mark_whole_table(writes, target, &entry, only_deletes);
+        return Ok(());
     };
-    for row in rows {
-        if row.found != target && !layout.partitioned {
-            heir_oids.insert(row.found);
-            continue;
-        }
-        let old = row.old.convert(key_of).unwrap_or(Before::Absent);
-        match key_of(&row.row) {
-            Some(now) => keys.push(RowImages { now, old }),
-            None => {
-                // The table was just altered.
-                mark_whole_table(writes, target, &entry, only_deletes);
-                return Ok(());
-            }
-        }
-    }
 
     // If a row's key may have changed, only the old rows would show the old keys.
     let may_lack_old_keys =
@@ -123,12 +105,46 @@ pub(crate) async fn record_keys(
         branch.specific.written.insert(target, entry.name.clone());
         let at = branch.table(&entry);
         add_returned_rows(branch, at, keys, write);
+
+        // `add_returned_rows` sets this flag if the write may have changed foreign key values, and the old ones are unknown.
         if std::mem::take(&mut branch.may_change_references) {
-            // The write may have changed foreign key values, and the old ones are unknown.
             mark_whole_table(writes, target, &entry, only_deletes);
         }
     }
     Ok(())
+}
+
+/// The keys of a write's returned rows.
+struct DecodedKeys {
+    /// The old and new keys of the table's own rows. The lock check needs no more, so their values are dropped.
+    keys: Vec<RowImages>,
+    /// The tables that inherit from it (*heirs*), and that hold some of the rows. They have keys of their own, which are unknown.
+    heir_oids: BTreeSet<u32>,
+}
+
+/// Decodes the rows of a write to the table `target`. `None` if one does not fit the table, because that was just altered.
+fn decode_keys(
+    rows: &[CapturedRow],
+    target: u32,
+    requested: &[Arc<Entry>],
+    entry: &Entry,
+    layout: &Layout,
+    folds: &Folds,
+) -> Option<DecodedKeys> {
+    let key_of = |bytes: &Vec<u8>| {
+        let captured = keys_of(requested, entry, bytes, folds)?;
+        Some(Captured { row: Row(Vec::new()), ..captured })
+    };
+    let mut decoded = DecodedKeys { keys: Vec::with_capacity(rows.len()), heir_oids: BTreeSet::new() };
+    for row in rows {
+        if row.found != target && !layout.partitioned {
+            decoded.heir_oids.insert(row.found);
+            continue;
+        }
+        let old = row.old.convert(key_of).unwrap_or(Before::Absent);
+        decoded.keys.push(RowImages { now: key_of(&row.row)?, old });
+    }
+    Some(decoded)
 }
 
 /// Whether a write may change the key of an existing row: it assigns a key column, or updates a table that has triggers or no key.
@@ -166,10 +182,11 @@ pub(crate) async fn record_uncaptured(
         }
         return Ok(());
     }
-    // Without a baseline (`cumulative`), the counts may include the undo records of this session's earlier branches. Those are
-    // the proxy's own writes. There can be none if the session has never entered a global transaction, which an empty
-    // `server.identity` shows.
-    if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !link.server.identity.is_empty() {
+
+    // Without a baseline (`cumulative`), the counts may include the undo records that the proxy itself has written for this
+    // session's earlier branches. The session gets its `identity` when it first enters a global transaction.
+    let may_have_had_branches = !link.server.identity.is_empty();
+    if uncaptured.table == UNDO_LOG && uncaptured.cumulative && may_have_had_branches {
         return Ok(());
     }
     if let Some(entry) = protected_entry(link, writes, uncaptured.oid).await? {

@@ -33,6 +33,7 @@ use super::{
     },
 };
 use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Moment;
 use atone_proxy_io::wire::postgres::{Fault, Rows};
 use atone_sql::postgres::{Class, Locking, Verb, Write};
 use counts::{compare_counts, set_baseline};
@@ -103,30 +104,13 @@ pub(crate) async fn record_results(
         }
     };
 
-    // Handle the server's error. If the client's own statement (`is_forwarded`) has met a duplicate or a missing parent, that may
-    // be due to an undecided row. `check_key_error` then gives a replacement. Otherwise `explain_error` gets the first statement
-    // that has not completed.
-    if let Some(error) = &ran.error {
-        if error.is_forwarded
-            && let Some(since) = before_queue
-            && let Err(replacement) =
-                Box::pin(missed_rows::check_key_error(link, txn, &Fault::read(error.message.body()), since))
-                    .await
-        {
-            link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.message.frame.len()));
-            link.refuse(&replacement);
-        } else {
-            explain_error(link, txn, &ran, running.get(ran.writes.len()));
-        }
+    if ran.error.is_some() {
+        handle_server_error(link, txn, &ran, &running, before_queue).await;
         return Ok(Outcome::default());
     }
 
-    // The remaining readings of the counters show what has changed besides the returned rows. An error replaces the last
-    // CommandComplete. In a simple Query outside a block, that may be the one of a COPY from an earlier round trip, because
-    // pg_restore takes an error after it for a mere warning. `AFTER_RESULTS` is an offset that replaces nothing.
-    let is_autocommit_query = link.batch.is_query() && !link.block.is_explicit();
-    let earlier_complete = if is_autocommit_query { link.reply.complete } else { None };
-    let last_complete = ran.last_complete.or(earlier_complete).unwrap_or(AFTER_RESULTS);
+    // The remaining readings of the counters show what has changed besides the returned rows.
+    let last_complete = offset_of_last_completion(link, &ran);
     for rows in counts {
         let in_catalogs = match compare_counts(link, txn, &rows, last_complete).await {
             Ok(changes) if changes.is_empty() => continue,
@@ -148,6 +132,42 @@ pub(crate) async fn record_results(
         Box::pin(missed_rows::check(link, txn, to_check, &ran.completions)).await?;
     }
     Ok(if link.skips() { Outcome::default() } else { Outcome { held: ran.held, locked } })
+}
+
+/// Replaces or explains the server's error, where the proxy knows more about its cause.
+async fn handle_server_error(
+    link: &mut Link,
+    txn: &mut Transaction,
+    ran: &RunResult,
+    running: &[Running],
+    before_queue: Option<Moment>,
+) {
+    let Some(error) = &ran.error else { return };
+
+    // If the client's own statement (`is_forwarded`) has met a duplicate or a missing parent, that may be due to an undecided row.
+    // The client then gets another error in its place.
+    if error.is_forwarded
+        && let Some(since) = before_queue
+        && let Err(replacement) =
+            Box::pin(missed_rows::check_key_error(link, txn, &Fault::read(error.message.body()), since)).await
+    {
+        link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.message.frame.len()));
+        link.refuse(&replacement);
+        return;
+    }
+    let first_uncompleted = running.get(ran.writes.len());
+    explain_error(link, txn, ran, first_uncompleted);
+}
+
+/// The offset of the reply's last CommandComplete, which a failed comparison of the counters replaces with its error. Without
+/// one it is `AFTER_RESULTS`, which replaces nothing.
+///
+/// In a simple Query outside a block, the CommandComplete may be that of a COPY from an earlier round trip. It must go too,
+/// because pg_restore takes an error after it for a mere warning.
+fn offset_of_last_completion(link: &Link, ran: &RunResult) -> usize {
+    let is_autocommit_query = link.batch.is_query() && !link.block.is_explicit();
+    let earlier_complete = if is_autocommit_query { link.reply.complete } else { None };
+    ran.last_complete.or(earlier_complete).unwrap_or(AFTER_RESULTS)
 }
 
 /// Puts the error into the reply, and makes the server's transaction fail as one of its own errors would.
@@ -262,8 +282,9 @@ async fn capture_rows(
             _ => {}
         }
 
-        // A baseline that was read after this statement includes its rows, so they must not be counted a second time. They still
-        // count for the tables that keep an older baseline (`counted_before`).
+        // The returned rows explain what the counters gain after their baseline. If a table's baseline was read only after this
+        // statement, it includes these rows already, so they explain nothing there. They are kept only for the tables that had
+        // a baseline before (`counted_before`).
         if let Some(later) = baselines.iter().find(|request| number < request.earlier_writes) {
             txn.writes.counters.keep_captured_of(&later.counted_before);
         }

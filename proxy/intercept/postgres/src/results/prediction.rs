@@ -167,7 +167,8 @@ impl Sighting {
         let stamp = Stamp::read(column(2), column(3));
         link.settings.lock_wait_read(Some(&stamp.lock_wait))?;
 
-        // The stamp is NULL if the server has analysed the probe in this transaction.
+        // The stamp is NULL if the server has analysed the probe in this transaction. It is useless if the name now means another
+        // table, because the probe depends only on the predicted one.
         let analysed = match stamp.analysed {
             Some(earlier) => Some(Analysed::Probe(earlier)),
             None => u64::from_str_radix(column(4), 16).ok().map(Analysed::ProbeJustNow),

@@ -34,10 +34,11 @@ pub(crate) async fn folds_of<'r>(
 ) -> Result<Folds, BackendError> {
     let backend = backend_of(resource);
     let records: Vec<&[u8]> = rows.flat_map(CapturedRow::records).collect();
-    match known(requested, entry) {
-        (entry, false) if written => backend.folds_and_index_values(entry, &records).await,
-        // The index values came with the rows.
-        (entry, _) => backend.folds(entry, &records).await,
+    match as_requested(requested, entry) {
+        // The statement has returned the index values with the keys.
+        Some(requested) => backend.folds(requested, &records).await,
+        None if written => backend.folds_and_index_values(entry, &records).await,
+        None => backend.folds(entry, &records).await,
     }
 }
 
@@ -48,17 +49,18 @@ pub(crate) fn keys_of(
     bytes: &[u8],
     folds: &Folds,
 ) -> Option<Captured> {
-    let (known, keys_only) = known(requested, entry);
-    let (Ok(table), Some(layout)) = (&known.table, &known.as_postgres().layout) else { return None };
-    match keys_only {
-        true => layout.decode_keys(table, &known.as_postgres().index_values, bytes, folds),
-        false => layout.decode(table, bytes, folds),
+    let requested = as_requested(requested, entry);
+    let entry = requested.unwrap_or(entry);
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return None };
+    if requested.is_some() {
+        layout.decode_keys(table, &entry.as_postgres().index_values, bytes, folds)
+    } else {
+        layout.decode(table, bytes, folds)
     }
 }
 
-/// The table's entry as it was when the statement was rewritten, and whether only keys were requested.
-fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool) {
-    let number = |entry: &Entry| entry.as_postgres().layout.as_ref().map(|layout| layout.oid);
-    let found = requested.iter().find(|requested| number(requested) == number(entry));
-    found.map_or((entry, false), |found| (&**found, true))
+/// The table's entry as it was when the statement was rewritten to return only its keys. `None` if it has returned whole rows.
+fn as_requested<'e>(requested: &'e [Arc<Entry>], entry: &Entry) -> Option<&'e Entry> {
+    let oid = |entry: &Entry| entry.as_postgres().layout.as_ref().map(|layout| layout.oid);
+    requested.iter().map(Arc::as_ref).find(|requested| oid(requested) == oid(entry))
 }

@@ -77,21 +77,13 @@ pub(crate) async fn record_rows(
         }
     }
 
-    // Note what the commit must find out about the table.
+    // Note the tables and partitions that hold the rows. If the commit must search the table, it reads these.
     let branch = txn.writes.open_branch();
     for row in rows.iter().filter(is_own) {
         branch.specific.written.entry(row.found).or_insert_with(|| entry.name.clone());
     }
 
-    // A row whose key may have changed can be undone only if its old version is known. `moved` lists the tables in which a key is
-    // known to have changed.
-    let lacks_old_keys = may_change_keys(&entry, table, write) && rows.iter().any(|row| !row.old.is_known());
-    let has_new_key = |row: &RowImages| row.old.row().is_some_and(|old| old.key.bytes != row.now.key.bytes);
-    if lacks_old_keys || has_other_definition(branch, &entry) {
-        branch.specific.uncaptured.insert(entry.name.clone());
-    } else if !table.is_keyless() && images.iter().any(has_new_key) {
-        branch.specific.moved.insert(entry.name.clone());
-    }
+    note_key_changes(branch, &entry, table, write, rows, &images);
 
     // Add the images, if they fit into the branch's limits and the memory budget.
     let bytes = images.iter().map(RowImages::size).sum::<usize>();
@@ -103,6 +95,7 @@ pub(crate) async fn record_rows(
     branch.make_room(images.len(), bytes).map_err(|_| ClientError::out_of_memory())?;
     let table_index = branch.table(&entry);
     if table.is_keyless() {
+        // Unlike `add_returned_rows`, `add_keyless_rows` does not count the bytes itself.
         branch.bytes += bytes;
         add_keyless_rows(branch, table_index, images, write.verb);
     } else {
@@ -112,7 +105,16 @@ pub(crate) async fn record_rows(
     // If the branch becomes an XA branch, its `marks` tell later statements which tables it has written.
     txn.writes.marks.note_captured(write.verb, target);
 
-    // The commit searches the inheriting tables for their rows.
+    mark_heirs_uncaptured(link, txn, &entry, rows_by_heir).await
+}
+
+/// Makes the commit search the tables that inherit from the written one. `rows_by_heir` has their numbers of written rows, by OID.
+async fn mark_heirs_uncaptured(
+    link: &Link,
+    txn: &mut Transaction,
+    entry: &Entry,
+    rows_by_heir: BTreeMap<u32, u64>,
+) -> Result<(), ClientError> {
     for (oid, counted) in rows_by_heir {
         let uncaptured = UncapturedChange {
             oid,
@@ -125,6 +127,28 @@ pub(crate) async fn record_rows(
         note_uncaptured(link, txn, &uncaptured).await?;
     }
     Ok(())
+}
+
+/// Tells the commit how to undo a write that may have changed keys. `images` are the decoded `rows`.
+///
+/// After `UPDATE t SET id = id + 10`, the row with the key 11 can be undone only if it is known to have had the key 1. If the
+/// server has returned the old versions, the table is noted as `moved`, and the commit follows its rows from key to key.
+/// Otherwise it is `uncaptured`, and the commit searches it.
+fn note_key_changes(
+    branch: &mut Branch,
+    entry: &Arc<Entry>,
+    table: &Table,
+    write: &Write,
+    rows: &[CapturedRow],
+    images: &[RowImages],
+) {
+    let lacks_old_keys = may_change_keys(entry, table, write) && rows.iter().any(|row| !row.old.is_known());
+    let has_new_key = |row: &RowImages| row.old.row().is_some_and(|old| old.key.bytes != row.now.key.bytes);
+    if lacks_old_keys || has_other_definition(branch, entry) {
+        branch.specific.uncaptured.insert(entry.name.clone());
+    } else if !table.is_keyless() && images.iter().any(has_new_key) {
+        branch.specific.moved.insert(entry.name.clone());
+    }
 }
 
 /// The images of one returned row. `None` if it does not have this layout, because the table was just altered.
@@ -180,7 +204,8 @@ fn may_change_keys(entry: &Entry, table: &Table, write: &Write) -> bool {
     write.assigned.iter().any(is_key) || trigger_may_assign_key || updates_keyless_row
 }
 
-/// Whether the branch has the same table with another definition. It may then have written one row through both a partition and its parent.
+/// Whether the branch has the same table with another definition. It may then have written one row through both a partition and
+/// its parent. The images of that row cannot be matched with each other, so the commit must search the table.
 fn has_other_definition(branch: &Branch, entry: &Arc<Entry>) -> bool {
     let is_other = |other: &Arc<Entry>| {
         !Arc::ptr_eq(other, entry) && other.name == entry.name && other.table != entry.table

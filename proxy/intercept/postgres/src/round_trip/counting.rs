@@ -84,14 +84,12 @@ pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: 
     }
 }
 
-/// Whether the statement is a read for which the counters must prove that it writes nothing. In a global transaction that holds
-/// for every read but these two kinds. It holds for no read while the session's local writes are checked.
+/// Whether the statement is a read for which the counters must prove that it writes nothing. That never holds while the session's
+/// local writes are checked. In a global transaction it holds for every read, except:
 ///
-/// One exception is SHOW. It takes no snapshot, so the client may send SET TRANSACTION after it. A query of the proxy would
-/// prevent that.
-///
-/// The other is a SELECT that the catalog shows to be harmless, in a local transaction that has joined by a tag. Such a SELECT is
-/// not counted before the transaction's first write either.
+/// * SHOW. It takes no snapshot, so the client may send SET TRANSACTION after it. A query of the proxy would prevent that.
+/// * A SELECT that the catalog shows to be harmless, in a local transaction that has joined by a tag. Before that transaction's
+///   first write, such a SELECT is relayed without any count, so it gets none afterwards either.
 pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     // `is_local`: only the open local transaction has joined the global one, and not the whole session. `reached.local.writes`:
     // a view or function that the read names is known to write.
@@ -145,9 +143,10 @@ pub(crate) async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Re
 /// Like [`check_counters`], before a transaction control statement. If there is nothing to compare, `send_statements` runs the
 /// queue only if that executes a statement. The control statement's Parse and Bind may then stay queued.
 pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
-    match expects_counts(link, txn) || lacks_baseline(link, txn) {
-        true => check_counters(link, txn).await,
-        false => send_statements(link, txn).await,
+    if expects_counts(link, txn) || lacks_baseline(link, txn) {
+        check_counters(link, txn).await
+    } else {
+        send_statements(link, txn).await
     }
 }
 

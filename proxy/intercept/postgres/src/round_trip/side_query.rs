@@ -104,7 +104,7 @@ pub(crate) async fn side_query_keeping(
         pipeline.query(sql, params, wanted.rows, ReplyAction::KeepLast(wanted.columns))
     };
     let ran = run_aside(link, txn, place, &queue).await?;
-    Ok(ran.map(|(mut ran, _)| ran.kept.pop().unwrap_or_default()).unwrap_or_default())
+    Ok(ran.and_then(|mut ran| ran.kept.pop()).unwrap_or_default())
 }
 
 /// Like [`side_query`], for a frequent query, which stays prepared on the connection. It is reused only while its table has this
@@ -137,7 +137,7 @@ pub(crate) async fn recurring_query(
         pipeline.close(b'P', &kept.name);
     };
     match run_aside(link, txn, place, &queue).await {
-        Ok(Some((ran, _))) => {
+        Ok(Some(ran)) => {
             link.statements.own.put_back(kept);
             Ok(ran.kept.concat())
         }
@@ -188,16 +188,18 @@ pub(crate) async fn bind_aside(
     let ran = link.run_into(&mut pipeline, &mut replies).await?;
     link.reply.keep_async(&replies);
     let Some(FirstError { message: error, .. }) = ran.error else { return Ok(Some(replies)) };
-    recover(link, pipeline, place, error, false).await.map(|()| None)
+    let is_synced = false;
+    recover(link, pipeline, place, error, is_synced).await?;
+    Ok(None)
 }
 
-/// Runs the messages that `queue` adds. Returns their result and the replies that their actions forward, or `None` if one fails.
+/// Runs the messages that `queue` adds. Returns their result, or `None` if one fails.
 async fn run_aside(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
     queue: &(dyn Fn(&mut Pipeline) + Sync),
-) -> Result<Option<(RunResult, Vec<u8>)>, Stop> {
+) -> Result<Option<RunResult>, Stop> {
     if place != Place::Idle {
         send_statements(link, txn).await?;
         if link.skips() {
@@ -218,8 +220,10 @@ async fn run_aside(
     let mut replies = Vec::new();
     let mut ran = link.run_into(&mut pipeline, &mut replies).await?;
     link.reply.keep_async(&replies);
-    let Some(FirstError { message: error, .. }) = ran.error.take() else { return Ok(Some((ran, replies))) };
-    recover(link, pipeline, place, error, place == Place::Idle).await.map(|()| None)
+    let Some(FirstError { message: error, .. }) = ran.error.take() else { return Ok(Some(ran)) };
+    let is_synced = place == Place::Idle;
+    recover(link, pipeline, place, error, is_synced).await?;
+    Ok(None)
 }
 
 /// Queues the rollback and release of the savepoint, which frees the query's locks.

@@ -25,10 +25,10 @@ use crate::{
         CheckedRead, Claim, Sources, await_sources, claimed_tables, confirm_side_effects, own_writes,
     },
     isolation::{advisory_locks, await_advisory_locks, checks_guards},
-    link::{End, Stop},
+    link::{End, Link, Stop},
     round_trip::{Place, check_counters, report, send},
     statement::{BlockRole, Execution},
-    transaction::{Budget, RunVerdict},
+    transaction::{Budget, RunVerdict, Transaction},
 };
 use atone_proxy_database::Hold;
 use atone_proxy_io::boxed::boxed;
@@ -64,6 +64,37 @@ struct Runs<'a> {
     budget: Budget,
 }
 
+/// Tells the session's state of a statement that is about to run. `is_new` is false for a further Execute of a portal.
+fn note_statement(link: &mut Link, txn: &mut Transaction, execution: &Execution, is_new: bool) {
+    let statement = &execution.statement;
+
+    // The write log reports failed writes to the coordinator. Without a tag, it takes the xid that the session has joined.
+    let tagged_xid = None;
+    txn.statement_begun(statement, tagged_xid);
+
+    // A new statement may take its block's snapshot, whose moment is noted. That depends on its `block_role`, which says whether
+    // it is a BEGIN, sets the isolation level, or is something else.
+    let role = if is_new { statement.plan.traits.block_role } else { BlockRole::Other };
+    link.block.statement_received(role);
+    txn.note_snapshot(link, role);
+
+    // Note whether the session may from here on keep a snapshot, or hold session-level advisory locks. The parameters count too,
+    // since one may name an isolation level.
+    if statement.plan.traits.may_set_level || statement.plan.traits.takes_advisory_locks {
+        let values = Vec::from_iter(execution.bind.values.iter().flatten().flatten().copied());
+        txn.reads.statement_sent(statement, &values);
+    }
+    if !execution.is_simple() {
+        // The proxy answers a control statement itself.
+        let reaches_server = !matches!(statement.class(), Class::Control(_));
+        link.execute_received(reaches_server);
+    }
+
+    // The write log recognizes by these values whether the statement repeats a read that has failed.
+    let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
+    txn.binding.write_log.before_run(values);
+}
+
 impl Session {
     /// Runs one statement, from an Execute or a simple Query.
     pub(super) async fn run_statement(&mut self, execution: &Execution) -> Result<(), End> {
@@ -80,31 +111,9 @@ impl Session {
             turn = self.txn.lock_check(link).take_turn().await;
         }
 
-        // Note the statement in the write log, which reports failed writes to the coordinator. `None` passes no tag, so the log
-        // takes the xid that the session has joined.
-        self.txn.statement_begun(statement, None);
-        // A further Execute of a portal only fetches more rows. A new statement may take its block's snapshot, whose moment is
-        // noted. That depends on its `block_role`, which says whether it is a BEGIN, sets the isolation level, or is something
-        // else.
+        // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
-        let role = if is_new { statement.plan.traits.block_role } else { BlockRole::Other };
-        link.block.statement_received(role);
-        self.txn.note_snapshot(link, role);
-
-        // Note whether the session may from here on keep a snapshot, or hold session-level advisory locks. The parameters count
-        // too, since one may name an isolation level.
-        if statement.plan.traits.may_set_level || statement.plan.traits.takes_advisory_locks {
-            let values = Vec::from_iter(execution.bind.values.iter().flatten().flatten().copied());
-            self.txn.reads.statement_sent(statement, &values);
-        }
-        if !execution.is_simple() {
-            // The argument says whether the Execute reaches the server. The proxy answers a control statement itself.
-            link.execute_received(!matches!(statement.class(), Class::Control(_)));
-        }
-
-        // The write log recognizes by these values whether the statement repeats a read that has failed.
-        let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
-        self.txn.binding.write_log.before_run(values);
+        note_statement(link, &mut self.txn, execution, is_new);
 
         // Run it, and report its error if it has one.
         let mut ran = match turn {
@@ -192,10 +201,11 @@ impl Session {
         }
 
         // Run the queue, and check the sources. After a misprediction the write has been run anew, and was checked then.
-        if let Some(sources) = sources
-            && !Box::pin(self.confirm_prediction()).await?
-        {
-            Box::pin(sources.check(&mut self.link, &mut self.txn, execution)).await?;
+        if let Some(sources) = sources {
+            let was_mispredicted = Box::pin(self.confirm_prediction()).await?;
+            if !was_mispredicted {
+                Box::pin(sources.check(&mut self.link, &mut self.txn, execution)).await?;
+            }
         }
         Ok(())
     }
@@ -291,6 +301,7 @@ impl Session {
         let Some(execution) = end_prediction(&mut self.link, &mut self.txn, synced).await? else {
             return Ok(false);
         };
-        Box::pin(self.run_statement(&execution)).await.map(|()| true)
+        Box::pin(self.run_statement(&execution)).await?;
+        Ok(true)
     }
 }

@@ -26,7 +26,7 @@ use super::{
     sync::abort_for_global_rollback,
 };
 use crate::{
-    binding::{join_by_tag, note_refused, release_binding, without_secrets, writes_unchecked},
+    binding::{BindingEnds, join_by_tag, note_refused, release_binding, without_secrets, writes_unchecked},
     ddl::{Fences, await_ddl},
     error,
     isolation::Reads,
@@ -156,19 +156,20 @@ impl Session {
         let known = link.left_by_relay.take();
         let about = &link.subject_of(tag, body, syntax, known);
 
-        // Join the tag's transaction. `Ok(true)` says that the message is a COMMIT or ROLLBACK, which ends the binding.
-        let mut joined = Ok(false);
+        // Join the tag's transaction, unless the message will be skipped or will get an earlier error.
+        let mut joined = Ok(BindingEnds::WhenIdle);
         if !link.skips() && !link.recovery.has_deferred() {
             joined = join_by_tag(link, txn, message, about).await;
 
-            // A transaction with a write that is not captured can no longer join a global one. `None` says that the write holds
-            // no guard for which the first global write to its tables must wait. The 0 says that no earlier ReadyForQuery is
-            // outstanding.
+            // A transaction with a write that is not captured can no longer join a global one. Unlike in the relay, the write
+            // needs no admission to its tables, and no earlier ReadyForQuery is outstanding.
             if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
-                txn.unchecked.sent(None, 0);
+                let admission = None;
+                let earlier_readies = 0;
+                txn.unchecked.sent(admission, earlier_readies);
             }
         }
-        let ends_binding = matches!(joined, Ok(true));
+        let binding_ends = joined.as_ref().copied().unwrap_or(BindingEnds::WhenIdle);
 
         // The server must not see the secret part of a tag's xid, because it would show that in its logs.
         let masked = without_secrets(message, about);
@@ -182,7 +183,7 @@ impl Session {
         }
 
         // If only the local transaction had joined the xid, its binding ends with it.
-        release_binding(&self.link, &mut self.txn, tag, ends_binding);
+        release_binding(&self.link, &mut self.txn, tag, binding_ends);
         self.link.batch.message_handled(tag);
         Ok(())
     }
@@ -209,13 +210,13 @@ impl Session {
         // The monitor cancels the statement through `gate` if it is a deadlock victim. `watch` looks for a wait on the row locks
         // of a prepared XA branch.
         let wait = PreparedWait::new(&resource.backend, &gate);
-        self.link.pipeline.open_gate((gate, self.txn.binding.write_log.clone()), wait.clone());
+        self.link.pipeline.allow_interrupt((gate, self.txn.binding.write_log.clone()), wait.clone());
         let watch =
             PreparedWait::watch(wait, &resource.backend, self.link.server.id, xid, self.link.lock_wait());
         // `select!` would move this large future.
         let handled = std::pin::pin!(async {
             self.on_message(message, about).await?;
-            self.link.pipeline.close_gate().await;
+            self.link.pipeline.forbid_interrupt().await;
             Ok::<_, End>(())
         });
         tokio::select! {
@@ -255,21 +256,7 @@ impl Session {
             return self.refuse_message(message, about, stop).await;
         }
         let Self { link, txn, .. } = self;
-
-        // Note what the message does to the batch, the snapshot and the portals. Even a Parse may take the snapshot of a block.
-        link.batch.message_received(tag);
-        if tag == b'P' && link.block.parse_received() {
-            txn.snapshot_begins(&link.resource);
-        }
-        if tag == b'Q' {
-            // A simple Query destroys the unnamed portal.
-            link.portals.closed(b"");
-        }
-
-        // Close the proxy's own portals that are no longer needed. A prepared statement that SQL's EXECUTE or DEALLOCATE names
-        // must then exist on the server under the client's name, which `unshare_named` ensures.
-        link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
-        about.new_statements().iter().for_each(|statement| unshare_named(link, statement));
+        prepare_for_message(link, txn, tag, about);
         match (tag, about) {
             (_, Subject::Query(query)) => self.on_query(message, about, query).await?,
             (_, Subject::Parse(parsed)) => on_parse(link, txn, message, parsed).await?,
@@ -350,7 +337,7 @@ impl Session {
         let failure = match txn.scope(link) {
             _ if may_return_undecided_rows => error::unchecked_read("a fast-path function call"),
             Scope::Unchecked => return self.relay(message, &Subject::Nothing).await,
-            // After a write in a pipeline it would commit that.
+            // Outside a block, the call commits the earlier writes of its pipeline, which would bypass their lock check.
             Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
                 return self.relay(message, &Subject::Nothing).await;
             }
@@ -388,6 +375,28 @@ impl Session {
         call.note_in(&mut txn.writes.large_objects);
         self.relay(message, &Subject::Nothing).await
     }
+}
+
+/// Notes what a message does to the batch, the snapshot and the portals, and queues what the server must get before it.
+fn prepare_for_message(link: &mut Link, txn: &mut Transaction, tag: u8, about: &Subject) {
+    link.batch.message_received(tag);
+
+    // Even a Parse may take the snapshot of a block.
+    if tag == b'P' && link.block.parse_received() {
+        txn.snapshot_begins(&link.resource);
+    }
+
+    // A simple Query destroys the unnamed portal.
+    if tag == b'Q' {
+        link.portals.closed(b"");
+    }
+
+    // Close the proxy's own portals that are no longer needed.
+    link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
+
+    // The server may have a client's prepared statement only under a name of the proxy. SQL's EXECUTE or DEALLOCATE would not
+    // find it there, so it is prepared under the client's name first.
+    about.new_statements().iter().for_each(|statement| unshare_named(link, statement));
 }
 
 /// Whether the session must go on intercepting after a batch, and cannot return to the relay.

@@ -83,12 +83,14 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
         link.send_awaited_parse();
     }
 
-    // Decide whether the server gets this Bind. The `Delivery` says what becomes of it. The portal is recorded with a `mark`,
-    // which is the current moment in the history of undecided branches.
+    // A plain read's Bind may be withheld for a stand-in, which queues all that it needs itself. Each portal is recorded with a
+    // `mark`, which is the current moment in the history of undecided branches.
     if let Some(delivery) = statement.as_ref().and_then(|read| withhold_read(link, txn, read, &bind)) {
         link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
         return Ok(());
     }
+
+    // Otherwise decide whether the server gets this Bind. The `Delivery` says what becomes of it.
     let delivery = statement.as_ref().and_then(|statement| {
         // A Bind plans the statement, which may run functions that write. So the server's counts of changed rows may have to be
         // read before it.
@@ -104,6 +106,7 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
             link.before_use_of(&bind.statement);
             link.pipeline.pass(&message.frame, Expected::Bind);
         }
+        // The Parse is withheld too, and both are answered when the rewritten statement is queued.
         Delivery::Withheld { .. } if is_parse_withheld => {}
         Delivery::Withheld { .. } => {
             // The client must still learn if its statement is gone, or if its result has changed.
@@ -136,7 +139,9 @@ pub(crate) fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
 /// Queues the Describe of a statement, under the server's name for it.
 pub(crate) fn on_describe_statement(link: &mut Link, message: &Message) {
     let name = named(message.body());
-    name.into_iter().for_each(|name| link.before_use_of(name));
+    if let Some(name) = name {
+        link.before_use_of(name);
+    }
     match name.filter(|name| link.statements.is_handle(name)) {
         Some(name) => link
             .pipeline
@@ -205,6 +210,8 @@ pub(crate) fn unshare_named(link: &mut Link, naming: &Statement) {
         let (text, types) = statement.as_ref().map(|one| (one.sent(), &one.types[..])).unwrap_or_default();
         remove_handle(link, name);
         link.pipeline.parse(&String::from_utf8_lossy(name), text, types, ReplyAction::DropUnlessError);
-        statement.into_iter().for_each(|statement| link.statements.remember(name.clone(), statement));
+        if let Some(statement) = statement {
+            link.statements.remember(name.clone(), statement);
+        }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     error,
     execute::{MultiStatement, Step, check_syntax, finish_prepare},
     isolation::{may_read_tables, own_writes::may_read_own_writes, resolve_query_side_effects},
-    link::{End, OPEN, Stop},
+    link::{End, Link, OPEN, Stop},
     round_trip::send,
     statement::{Execution, Query, Scope, SplitError, Statement, Subject},
 };
@@ -57,6 +57,7 @@ impl Session {
 
         // Follow SQL's PREPARE, and any mention of `standard_conforming_strings`.
         query.statements.iter().for_each(|statement| link.statements.observe(statement));
+
         // The query was lexed under the settings of the last ReadyForQuery. If earlier statements of its batch have changed
         // those, it is lexed again.
         let reread =
@@ -70,25 +71,26 @@ impl Session {
         }
 
         // The server would run no statement of a query that has a syntax error anywhere. So several statements are parsed first.
-        // If that fails, the client has the error. Otherwise they run, and `conclude` gives the client the error of a failed
-        // stage.
-        if query.statements.len() == 1 || Box::pin(check_syntax(&mut self.link, query)).await? {
-            let ran = self.run_statements(&query.statements).await;
-            self.conclude(ran).await?;
-            let Self { link, txn, .. } = self;
+        // If that fails, the client has the error.
+        let is_well_formed =
+            query.statements.len() == 1 || Box::pin(check_syntax(&mut self.link, query)).await?;
+        if !is_well_formed {
+            return self.on_sync().await;
+        }
 
-            // From PostgreSQL 18 on, a Query that follows an Execute outside a block does not end the implicit transaction.
-            let is_one_ordinary_statement =
-                matches!(&query.statements[..], [one] if !is_control(one) && !one.controls_block());
-            if is_one_ordinary_statement && link.batch.survives_query() && !link.block.is_explicit() {
-                send(link, txn).await?;
-                if !link.skips() {
-                    // The implicit transaction stays open, and the client is told so.
-                    link.block.reported(Some(OPEN));
-                    link.batch.query_continued();
-                    build::ready(&mut link.reply.bytes, OPEN);
-                    return link.flush_reply().await;
-                }
+        // Run the statements. `conclude` gives the client the error of a failed stage.
+        let ran = self.run_statements(&query.statements).await;
+        self.conclude(ran).await?;
+
+        // A Query ends like a Sync, unless its implicit transaction stays open. The client is then told so.
+        let Self { link, txn, .. } = self;
+        if continues_implicit_transaction(link, query) {
+            send(link, txn).await?;
+            if !link.skips() {
+                link.block.reported(Some(OPEN));
+                link.batch.query_continued();
+                build::ready(&mut link.reply.bytes, OPEN);
+                return link.flush_reply().await;
             }
         }
         self.on_sync().await
@@ -142,7 +144,12 @@ impl Session {
     }
 
     /// Whether the query is relayed because it is not UTF-8, or cannot be split into statements. It is refused instead if that
-    /// could bypass a check.
+    /// could bypass a check:
+    ///
+    /// * In a global transaction, both kinds are refused.
+    /// * Outside one, a query that is not UTF-8 is relayed at once only if neither writes nor reads are checked. Otherwise it
+    ///   counts as an ordinary query.
+    /// * Outside one, a query that cannot be split is refused at `read_committed`, or if it may hide a write that needs a check.
     async fn relays_unreadable(&mut self, query: &Query) -> Result<bool, Stop> {
         let Self { link, txn, reads, .. } = self;
         let scope = txn.scope(link);
@@ -157,9 +164,8 @@ impl Session {
             return Ok(false);
         };
 
-        // `are_isolated` asks whether the session is at `read_committed` now.
         let may_hide_write = scope == Scope::Local && *error == SplitError::Ambiguous && query.may_write();
-        if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
+        if scope != Scope::Global && !may_hide_write && !reads.is_read_committed_now(link, txn).await? {
             return Ok(true);
         }
         let what = match error {
@@ -220,7 +226,7 @@ impl Session {
             Class::Read => self.situation(one).locks_opaquely(one),
             // DDL, or a statement that the proxy cannot parse.
             Class::Unsupported(_) => {
-                let may_write_rows = one.plan.traits.is_counted;
+                let may_write_rows = one.plan.traits.kind_may_write_rows;
                 let may_truncate_drop_or_alter = one.plan.definition.takes_tables;
                 let adds_foreign_key_in_block =
                     link.block.is_explicit() && one.plan.definition.adds_reference;
@@ -282,6 +288,14 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Whether the Query leaves the implicit transaction of its batch open. From PostgreSQL 18 on, one ordinary statement does so if
+/// it follows an Execute that has had no Sync.
+fn continues_implicit_transaction(link: &Link, query: &Query) -> bool {
+    let is_one_ordinary_statement =
+        matches!(&query.statements[..], [one] if !is_control(one) && !one.controls_block());
+    is_one_ordinary_statement && link.batch.survives_query() && !link.block.is_explicit()
 }
 
 fn is_control(statement: &Arc<Statement>) -> bool {

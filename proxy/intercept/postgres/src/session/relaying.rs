@@ -89,8 +89,8 @@ impl Session {
                 break;
             }
 
-            // Decide by its statements. If it is relayed, follow what it does. `left_by_relay` keeps the subject of a message at
-            // which the scan has stopped, so that its text is lexed only once.
+            // Decide by its statements. `left_by_relay` keeps the subject of a message at which the scan has stopped, so that its
+            // text is lexed only once.
             let body = body.unwrap_or_default();
             let known = link.left_by_relay.take();
             let subject = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
@@ -103,6 +103,8 @@ impl Session {
                 link.left_by_relay = Some(subject);
                 return Ok(true);
             }
+
+            // The message is relayed, so follow what it does.
             if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &subject);
                 follow_names(link, txn, &subject, tag, body);
@@ -115,7 +117,8 @@ impl Session {
                 }
                 follow_read_settings(txn, &subject, tag, body);
             } else if tag == b'X' {
-                // This matters if the session stands for an owner of global transactions (`atone_own`).
+                // After `atone_own`, this connection is the sign that the client's process is alive. A Terminate tells an
+                // orderly end from a crash.
                 txn.binding.owners.client_quit();
             } else if tag == b'C' {
                 // A Close of a statement has `S` and the name. The body of one over `SCAN_LIMIT` is empty here, and no remembered
@@ -173,13 +176,13 @@ impl Session {
                 _ => {}
             }
 
-            // Release the message.
-            let pending_parses_and_closes = if tag == b'E' { relay.pending.naming() } else { 0 };
+            // Release the message. After an error the server skips all messages up to the next Sync, and `server_sent` drops them
+            // from `pending`. The proxy has already recorded the Parse and Close messages among them, which `naming()` counts,
+            // so it reverts those.
+            let naming_before_error = if tag == b'E' { relay.pending.naming() } else { 0 };
             relay.server_sent(tag, length);
             if tag == b'E' {
-                // The server skips the pending Parse and Close messages up to the next Sync, so the proxy reverts what it has
-                // recorded for them.
-                let skipped = pending_parses_and_closes - relay.pending.naming();
+                let skipped = naming_before_error - relay.pending.naming();
                 link.statements.undo_skipped(skipped);
                 txn.targets.failed();
             } else if tag == b'Z' && link.block.is_idle() {
@@ -357,19 +360,7 @@ fn admit_to_relay(
         return false;
     }
 
-    // A write passes only if it needs no lock check. `checks_writes`: the session's local writes are checked for global locks.
-    // `Passage::Write` admits a write whose tables no global transaction has used lately.
-    let passage = if !link.settings.checks_writes {
-        // A tagged write later in the pipeline must know whether a block is open.
-        if tag != b'Q' && subject.moves_block() { Passage::Intercept } else { Passage::Pass }
-    } else if link.statements.may_write(subject, body) {
-        passage_of(link, txn, reads, subject, tag, body, rest)
-    } else if may_have_side_effects(link, txn, subject, body) {
-        Passage::Intercept
-    } else {
-        Passage::Pass
-    };
-    let admitted = match passage {
+    let admitted = match passage_of_possible_write(link, txn, reads, subject, Arrival { tag, body, rest }) {
         Passage::Intercept => return false,
         Passage::Pass => None,
         Passage::Write(admitted) => Some(admitted),
@@ -398,6 +389,30 @@ fn admit_to_relay(
         txn.unchecked.sent(admitted, relay.pending.readies());
     }
     true
+}
+
+/// Whether a message may be relayed as far as its writes go. A write passes only if it needs no lock check. `Passage::Write`
+/// admits one whose tables no global transaction has used lately.
+fn passage_of_possible_write(
+    link: &Link,
+    txn: &mut Transaction,
+    reads: &Reads,
+    subject: &Subject,
+    Arrival { tag, body, rest }: Arrival<'_>,
+) -> Passage {
+    if !link.settings.checks_writes {
+        // The session's local writes are not checked at all. Only a Parse or Bind that begins or ends a block is intercepted.
+        // The server would report that only at the Sync, but a tagged write later in the pipeline must know whether a block is
+        // open.
+        return if tag != b'Q' && subject.moves_block() { Passage::Intercept } else { Passage::Pass };
+    }
+    if link.statements.may_write(subject, body) {
+        passage_of(link, txn, reads, subject, tag, body, rest)
+    } else if may_have_side_effects(link, txn, subject, body) {
+        Passage::Intercept
+    } else {
+        Passage::Pass
+    }
 }
 
 /// Follows what a relayed Query, Parse or Bind does to the transaction block and the prepared statements, and notes its DDL. A

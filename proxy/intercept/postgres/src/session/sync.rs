@@ -49,12 +49,16 @@ impl Session {
             return self.sync().await;
         }
 
-        // The Sync would commit. First fire the deferred triggers and read the row counters, so that all writes are known. If a
-        // needed baseline is missing, `check_counters` makes the transaction fail.
+        // The Sync would commit, so all writes must be known first. Each step here may fail the transaction, so `commits` is
+        // tested again before the next.
         let commits = |link: &Link| !link.skips() && !link.block.is_explicit();
+
+        // Without a baseline the counters cannot show those writes, and `check_counters` makes the transaction fail.
         if commits(link) && lacks_baseline(link, txn) {
             check_counters(link, txn).await?;
         }
+
+        // Fire the deferred triggers, and read the counters after them.
         if commits(link) {
             count_what_is_deferred(link, txn).await;
 
@@ -258,12 +262,12 @@ fn retract_results(link: &mut Link, error: &[u8]) {
     let dropped_parses = count_parse_completes(&link.reply.bytes.split_off(kept_bytes));
 
     // The client does not learn that the statements of the dropped ParseCompletes were prepared, and will prepare them again. So
-    // close them. `take_parsed_late` lists the statements that were parsed after an Execute, the latest first. It starts with
-    // those whose ParseComplete the `error` still carries. If a name is the last *handle* of a shared statement, the server knows
-    // that statement under the name `shared`.
+    // close them. `take_parsed_late` lists the statements that were parsed after an Execute, the latest first. The very latest
+    // may have been sent with the commit. Their ParseCompletes are part of `error`, so those statements stay.
     let unconfirmed =
         link.statements.take_parsed_late().skip(count_parse_completes(error)).take(dropped_parses);
     for name in unconfirmed.filter(|name| !name.is_empty()) {
+        // Several of the client's names may share one statement on the server. With the last of them, that statement is closed.
         let shared = link.statements.remove_handle(name.as_bytes());
         link.pipeline.close(b'S', shared.as_deref().unwrap_or(&name));
         link.statements.remove(name.as_bytes());

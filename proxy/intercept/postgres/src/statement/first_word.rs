@@ -24,21 +24,32 @@ pub(crate) fn skip_comments(text: &[u8]) -> &[u8] {
             let end = rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());
             rest = rest[end..].trim_ascii_start();
         } else if rest.starts_with(b"/*") {
-            let mut at = 0;
-            let mut depth = 0_usize;
-            while at == 0 || depth > 0 {
-                let Some(two) = rest.get(at..at + 2) else { return b"" };
-                match two {
-                    b"/*" => (at, depth) = (at + 2, depth + 1),
-                    b"*/" => (at, depth) = (at + 2, depth - 1),
-                    _ => at += 1,
-                }
-            }
-            rest = rest[at..].trim_ascii_start();
+            let Some(after_comment) = skip_block_comment(rest) else { return b"" };
+            rest = after_comment.trim_ascii_start();
         } else {
             return rest;
         }
     }
+}
+
+/// What follows the `/* … */` with which `text` starts. Such comments nest. `None` if it is not closed.
+fn skip_block_comment(text: &[u8]) -> Option<&[u8]> {
+    let mut at = 2;
+    let mut depth = 1_usize;
+    while depth > 0 {
+        match text.get(at..at + 2)? {
+            b"/*" => {
+                depth += 1;
+                at += 2;
+            }
+            b"*/" => {
+                depth -= 1;
+                at += 2;
+            }
+            _ => at += 1,
+        }
+    }
+    Some(&text[at..])
 }
 
 /// Whether the statement begins or ends a transaction block. In a pipeline the server reports that only at the Sync.

@@ -5,9 +5,6 @@
 //!
 //! A part of each xid is *secret*. It is *masked*, or overwritten, in the text that the server gets, so that the server's logs do
 //! not show it.
-//!
-//! `tag` and `tags` are unrelated. `tag` is the message's type byte: `Q` for Query, or `P` for Parse. `tags` are the xids in the
-//! text's comments.
 
 use super::{
     plan::{BlockRole, Plans},
@@ -41,9 +38,9 @@ pub(crate) struct Parsed {
 }
 
 impl Subject {
-    /// Reads the text in the body of a Query or Parse.
-    pub(crate) fn read(tag: u8, body: &[u8], syntax: Syntax, plans: &Plans) -> Self {
-        if tag == b'Q' {
+    /// Reads the text in the body of a Query (`Q`) or Parse (`P`).
+    pub(crate) fn read(message_type: u8, body: &[u8], syntax: Syntax, plans: &Plans) -> Self {
+        if message_type == b'Q' {
             return Self::Query(Query::read(query_text(body), syntax, plans));
         }
         let Some(Parse { name, text, types }) = Parse::read(body) else { return Self::Nothing };
@@ -52,8 +49,8 @@ impl Subject {
     }
 
     /// Whether [`Self::read`] would give the same for this message.
-    pub(crate) fn was_read_from(&self, tag: u8, body: &[u8], syntax: Syntax) -> bool {
-        match (self, tag) {
+    pub(crate) fn was_read_from(&self, message_type: u8, body: &[u8], syntax: Syntax) -> bool {
+        match (self, message_type) {
             (Self::Query(query), b'Q') => query.syntax == syntax && self.has_text(query_text(body)),
             (Self::Parse(parsed), b'P') => {
                 let Parsed { name, statement, .. } = parsed;
@@ -84,9 +81,8 @@ impl Subject {
     /// Whether this subject was read from `text`. The subject keeps only its masked text, so `text` is masked too and then
     /// compared.
     ///
-    /// A wrong `false` is harmless, because the caller then reads the text again. So only the secrets of `tags` are masked here.
-    /// A text that assigns an xid to `atone.xid` (`settings`) has a further one masked in `sent`, and may just compare as
-    /// different.
+    /// A wrong `false` is harmless, because the caller then reads the text again. It occurs if the text assigns an xid to
+    /// `atone.xid`, or has its tag's xid as data too. The masking here is simpler than that of `sent`, and differs there.
     fn has_text(&self, text: &[u8]) -> bool {
         let Some(((_, sent), carried)) = self.sent().zip(self.carried()) else { return false };
         let tags = carried.tags.iter();
@@ -94,9 +90,6 @@ impl Subject {
 
         // If `text` has none of the subject's xids, it can be the same only if the subject has no tag. Otherwise a text that
         // merely looks like the masked one would get the subject's xid.
-        //
-        // Each occurrence of an xid is masked here. One that the text also has as data is not masked in `sent`, so the two then
-        // differ.
         if secrets.is_empty() {
             sent == text && carried.tags.is_empty()
         } else {

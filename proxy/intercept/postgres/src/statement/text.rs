@@ -412,8 +412,8 @@ impl Statement {
     pub(crate) fn locks_within(&self) -> bool {
         let writes = match self.plan.class {
             Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
-            // `is_counted`: by its first words the statement may write rows, as `CREATE TABLE … AS` may.
-            Class::Unsupported(_) => self.plan.traits.is_counted,
+            // For example, `CREATE TABLE … AS`.
+            Class::Unsupported(_) => self.plan.traits.kind_may_write_rows,
             _ => false,
         };
         writes && (self.locks_in_routine() || self.plan.traits.locks_beside_write)

@@ -133,9 +133,10 @@ pub(crate) fn add_returned_rows(branch: &mut Branch, table: usize, rows: Vec<Row
     let gone = write.verb == Verb::Delete;
     let new = write.verb == Verb::Insert;
     // An upsert may have updated the row instead of inserting it.
-    let adds_or_removes = gone || new && write.assigned.is_empty();
+    let adds_or_removes = gone || (new && write.assigned.is_empty());
 
-    // Find out whether the write may have changed a foreign key's value, or a value that one references.
+    // Find out whether an UPDATE or upsert may have changed a foreign key's value, or a value that one references. That is
+    // assumed of every upsert (`new`), and if a trigger may assign further columns.
     let with_foreign_keys = branch.description(table).filter(|table| table.refers_or_is_referred_to());
     let has_foreign_keys = with_foreign_keys.is_some();
     let has_triggers = branch.tables.get(table).is_some_and(|entry| entry.as_postgres().has_triggers);

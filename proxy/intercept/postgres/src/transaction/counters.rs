@@ -346,11 +346,11 @@ impl Counters {
         std::mem::take(&mut self.versions)
     }
 
-    /// Keeps the captured rows of the tables `counted`, and moves those of all others into `versions`.
+    /// Keeps the captured rows only of the tables `counted`. Those of all other tables go into `versions`.
     ///
-    /// Call it when a new baseline has been read. That baseline includes the captured rows, so they must not be compared again.
-    /// The exception is `counted`, the tables that keep an older baseline. `CountedTables::default()` has no table, and so keeps
-    /// none.
+    /// Call it when a new baseline has been read, with the tables that keep an older one. For the others, the new baseline
+    /// includes the captured rows, which would otherwise explain the same number of later changes. `CountedTables::default()` has
+    /// no table, and so keeps none.
     pub(crate) fn keep_captured_of(&mut self, counted: &CountedTables) {
         self.captured.retain(|oid, captured| {
             if !counted.contains(*oid) {
@@ -419,22 +419,31 @@ impl Counters {
         self.keep_captured_of(&CountedTables::default());
     }
 
+    /// The OID and name of each table that may have changed, with what its count has gained. It is empty without a baseline.
+    fn changes_since_baseline(&self, counts: &Counts) -> Vec<(u32, String, Count)> {
+        let Some(baseline) = &self.baseline else { return Vec::new() };
+
+        // A table with captured rows but no count was dropped, or never existed. It is listed with a count of zero, so that the
+        // comparison notices it.
+        let dropped =
+            self.captured.keys().filter(|oid| self.tables.contains(**oid) && !counts.contains_key(oid));
+        let mut changes =
+            Vec::from_iter(dropped.map(|oid| (*oid, format!("number {oid}"), Count::default())));
+        for (oid, (table, now)) in counts {
+            let earlier = baseline.get(oid).map(|(_, count)| *count).unwrap_or_default();
+            changes.push((*oid, table.clone(), now.since(earlier)));
+        }
+        changes
+    }
+
     /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the transaction has an id.
     pub(crate) fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
         let mut uncaptured = Vec::new();
 
         // Without a queried baseline, the counts of a transaction that has not written must all be from earlier ones.
         let has_only_earlier_counts = self.is_baseline_assumed && !written;
-        if !has_only_earlier_counts && let Some(before) = &self.baseline {
-            // A table with captured rows but no count was dropped, or never existed.
-            let dropped =
-                self.captured.keys().filter(|oid| self.tables.contains(**oid) && !counts.contains_key(oid));
-            let mut changes =
-                Vec::from_iter(dropped.map(|oid| (*oid, format!("number {oid}"), Count::default())));
-            for (oid, (table, now)) in &counts {
-                let earlier = before.get(oid).map(|(_, count)| *count).unwrap_or_default();
-                changes.push((*oid, table.clone(), now.since(earlier)));
-            }
+        if !has_only_earlier_counts {
+            let changes = self.changes_since_baseline(&counts);
 
             // Compare each table's count with its captured rows.
             for (oid, table, count) in changes {

@@ -53,7 +53,7 @@ pub(crate) use name_cache::NameCache;
 pub(crate) use named_rows::NamedRows;
 pub(crate) use read_settings::ReadSettings;
 use std::time::Duration;
-pub(crate) use targets::{Prediction, SearchPath, Target, Targets, may_be_plain};
+pub(crate) use targets::{NameGuess, PredictedTable, Prediction, SearchPath, Target, Targets, may_be_plain};
 pub(crate) use unchecked::UncheckedWrites;
 pub(crate) use versions::Analysed;
 pub(crate) use write_set::{

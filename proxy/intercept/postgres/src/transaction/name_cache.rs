@@ -48,10 +48,10 @@ impl Default for NameCache {
 #[derive(Clone, Copy)]
 pub(crate) struct Resolution {
     /// The table's OID. `None` if the name has meant no plain table.
-    pub(crate) number: Option<u32>,
+    pub(crate) oid: Option<u32>,
     /// Whether the session had set `atone.lock_wait`, its own limit for waits on global locks. The query that resolves a name
     /// also reads that setting.
-    pub(crate) waits: bool,
+    pub(crate) sets_lock_wait: bool,
     pub(crate) resolved_at: Instant,
 }
 

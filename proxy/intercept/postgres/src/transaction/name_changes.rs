@@ -143,16 +143,7 @@ fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
 /// A value is known only if its call runs exactly once. It does in `SELECT set_config('role', 'a', false)`. With a `FROM` or a
 /// `WHERE`, or inside a `CASE`, it may not run at all.
 fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> {
-    // If the statement selects nothing but such calls, each of those at its top level runs exactly once. `run_once` then has the
-    // indexes of the tokens outside all parentheses, and is empty otherwise.
-    let belongs_to_call = |at: usize| {
-        statement.is_any_punct(at, b"(,.")
-            || statement.spells(at, "set_config pg_catalog AS")
-            || statement.follows(at, "AS")
-    };
-    let is_list = statement.is(0, "SELECT") && statement.top_level().skip(1).all(belongs_to_call);
-    let run_once = Vec::from_iter(statement.top_level().filter(|_| is_list));
-
+    let run_once = tokens_run_once(statement);
     let mut changes = Vec::new();
     for at in statement.indexes().filter(|at| statement.is_call(*at)) {
         if statement.name(at).as_deref() != Some("set_config") {
@@ -172,6 +163,18 @@ fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> 
         changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Connection) });
     }
     Some(changes)
+}
+
+/// The indexes of the tokens outside all parentheses, if the statement selects nothing but calls of `set_config`. Each of those
+/// calls then runs exactly once. For any other statement the list is empty.
+fn tokens_run_once(statement: Cursor<'_>) -> Vec<usize> {
+    let belongs_to_call = |at: usize| {
+        statement.is_any_punct(at, b"(,.")
+            || statement.spells(at, "set_config pg_catalog AS")
+            || statement.follows(at, "AS")
+    };
+    let is_list_of_calls = statement.is(0, "SELECT") && statement.top_level().skip(1).all(belongs_to_call);
+    if is_list_of_calls { statement.top_level().collect() } else { Vec::new() }
 }
 
 /// The value of an argument that is a parameter, or a string without quotes or backslashes in it. `None` for any other, and for
@@ -201,7 +204,8 @@ fn lifetime(is_local: Cursor<'_>, parameters: &Parameters) -> Option<Lifetime> {
     let is_keyword = is_local.len() == 1 && is_local.is(0, "TRUE FALSE");
 
     // The first byte decides. The bytes 1 and 0 are parameters in the binary format.
-    match if is_keyword { is_local.spelling(0) } else { constant(is_local, parameters)? } {
+    let value = if is_keyword { is_local.spelling(0) } else { constant(is_local, parameters)? };
+    match value {
         [1 | b'1' | b't' | b'T', ..] => Some(Lifetime::Transaction),
         [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Connection),
         _ => None,

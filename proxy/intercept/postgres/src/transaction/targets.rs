@@ -1,5 +1,4 @@
-//! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING. A `number`
-//! here is a table's OID.
+//! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING.
 //!
 //! A table is plain if the client may read it, and it has no rules and no policies that apply. The proxy knows three things of a
 //! name, from the most certain to the least:
@@ -82,6 +81,34 @@ pub(crate) enum Target {
     Other,
 }
 
+/// What a name probably means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NameGuess {
+    /// The table with this OID.
+    Table(u32),
+    /// A recent lookup has found no table. The name may be that of a view or of a `WITH` query.
+    NoTable,
+    /// Nothing is cached.
+    Unknown,
+}
+
+impl NameGuess {
+    pub(crate) fn oid(self) -> Option<u32> {
+        match self {
+            Self::Table(oid) => Some(oid),
+            Self::NoTable | Self::Unknown => None,
+        }
+    }
+}
+
+/// What another session's resolution says of a name.
+pub(crate) enum PredictedTable {
+    /// The plain table with this OID. The server must confirm that before the write runs.
+    Plain(u32),
+    /// The name has lately meant no plain table.
+    NotPlain,
+}
+
 /// One of a session's own resolutions.
 struct KnownName {
     target: Target,
@@ -99,10 +126,11 @@ pub(crate) struct Prediction {
 
 /// One session's resolved names.
 ///
-/// It has two caches of its own, `known` and `written`. A statement that may change the meaning of names clears them, by `forget`
-/// or `expire`. That change may end with its transaction, as `SET LOCAL search_path` does. So those methods also set `known_expires` for
-/// `known`, and `written_expires` for `written`. These flags make `reverted` clear the caches again when the transaction ends.
-/// `failed` tells the context that the server may have taken a change back.
+/// It has two caches of its own, `known` and `written`. Both are cleared twice when a statement may change the meaning of names,
+/// because the change may end with its transaction:
+///
+/// 1. At `SET LOCAL search_path = other`, `forget` or `expire` clears them, and sets `known_expires` and `written_expires`.
+/// 2. At the end of the transaction, `reverted` finds those flags, and clears the names that were resolved in between.
 ///
 /// The last three flags follow the session's DDL. When its transaction has `ended`, the proxy's catalog is stale, and the other
 /// proxies must be told.
@@ -171,7 +199,7 @@ impl Targets {
     }
 
     /// Whether the name is a plain table. `None` if the session has no fresh resolution of it.
-    pub(crate) fn get(&self, name: &str) -> Option<bool> {
+    pub(crate) fn is_plain(&self, name: &str) -> Option<bool> {
         let known = self.known.get(name)?;
         if known.resolved_at.elapsed() >= FRESH {
             return None;
@@ -180,7 +208,7 @@ impl Targets {
     }
 
     /// The OID to which the name was last resolved, if that is a table that is plain apart from any policies.
-    pub(crate) fn number(&self, name: &str) -> Option<u32> {
+    pub(crate) fn oid_of(&self, name: &str) -> Option<u32> {
         match self.known.get(name)?.target {
             Target::Plain(oid) | Target::WithPolicies(oid) => Some(oid),
             Target::WithRules | Target::Other => None,
@@ -191,18 +219,18 @@ impl Targets {
         self.known.get(name).is_some_and(|known| known.target == Target::WithRules)
     }
 
-    /// The table that a name probably means; `Some(None)` if it recently meant none.
-    pub(crate) fn guess(&self, name: &str) -> Option<Option<u32>> {
+    /// What a name probably means, by the session's own caches or else by the shared one.
+    pub(crate) fn guess(&self, name: &str) -> NameGuess {
         // `written` is not used after a change of the context. In a pipeline, the result of an earlier write may have added a
         // name to it since.
         let written = if self.written_expires { None } else { self.written.peek(name) };
-        if let Some(oid) = written.copied().or(self.number(name)) {
-            return Some(Some(oid));
+        if let Some(oid) = written.copied().or(self.oid_of(name)) {
+            return NameGuess::Table(oid);
         }
-        match self.shared.guesses.get(&self.key(name))? {
-            (Some(oid), _) => Some(Some(oid)),
-            (None, guessed_at) if guessed_at.elapsed() < NO_TABLE_TTL => Some(None),
-            (None, _) => None,
+        match self.shared.guesses.get(&self.key(name)) {
+            Some((Some(oid), _)) => NameGuess::Table(oid),
+            Some((None, guessed_at)) if guessed_at.elapsed() < NO_TABLE_TTL => NameGuess::NoTable,
+            Some((None, _)) | None => NameGuess::Unknown,
         }
     }
 
@@ -216,7 +244,7 @@ impl Targets {
     }
 
     /// Whether the open transaction may have changed name resolution.
-    pub(crate) fn have_moved(&self) -> bool {
+    pub(crate) fn may_have_changed_names(&self) -> bool {
         self.known_expires
     }
 
@@ -248,38 +276,37 @@ impl Targets {
         if matches!(target, None | Some(Target::WithRules)) {
             return;
         }
-        let oid = self.number(name);
+        let oid = self.oid_of(name);
         self.forced_lookups = self.forced_lookups.saturating_sub(1);
         if oid.is_some() {
             self.guessed(name, oid);
         }
         let plain_oid = oid.filter(|oid| target == Some(Target::Plain(*oid)));
-        let resolution = Resolution { number: plain_oid, waits: sets_lock_wait, resolved_at: Instant::now() };
+        let resolution = Resolution { oid: plain_oid, sets_lock_wait, resolved_at: Instant::now() };
         self.shared.resolutions.insert(self.resolution_key(name), resolution);
     }
 
-    /// Predicts the OID of a write's table from the shared cache. `Some(None)`: the name has lately meant no plain table. `None`:
-    /// there is no prediction, so the caller uses the session's own resolution or a lookup. The caller must have the server
-    /// confirm a table before the write runs. `execution` and `rewind` are kept, to run the write again if that fails.
+    /// Predicts a write's table from the shared cache. With `None`, the caller uses the session's own resolution or a lookup.
+    /// `execution` and `rewind` are kept, to run the write again if the server does not confirm the table.
     pub(crate) fn predict(
         &mut self,
         name: &str,
         execution: &Execution,
         rewind: Rewind,
-    ) -> Option<Option<u32>> {
-        if self.forced_lookups > 0 || self.get(name).is_some() {
+    ) -> Option<PredictedTable> {
+        if self.forced_lookups > 0 || self.is_plain(name).is_some() {
             return None;
         }
         let resolution = self.shared.resolutions.get(&self.resolution_key(name))?;
-        let Some(number) = resolution.number else {
+        let Some(oid) = resolution.oid else {
             // "No plain table" is never confirmed, so it is not stored in `known`. A locking read that relied on it would go
             // unchecked.
             let is_recent = resolution.resolved_at.elapsed() < NON_PLAIN_TTL;
-            return if is_recent { Some(None) } else { None };
+            return if is_recent { Some(PredictedTable::NotPlain) } else { None };
         };
-        self.learn(name, Target::Plain(number), resolution.waits);
+        self.learn(name, Target::Plain(oid), resolution.sets_lock_wait);
         self.prediction = Some(Prediction { execution: execution.clone(), rewind, is_wrong: false });
-        Some(Some(number))
+        Some(PredictedTable::Plain(oid))
     }
 
     pub(crate) fn prediction(&self) -> Option<&Prediction> {

@@ -34,11 +34,17 @@ impl UncheckedWrites {
     /// Counts a ReadyForQuery that has arrived in the relay. `is_idle`: it reports that no transaction is open.
     pub(crate) fn ready(&mut self, is_idle: bool) {
         // The write is forgotten only if its own ReadyForQuery, or a later one, shows that its transaction has ended.
-        self.latest =
-            self.latest.filter(|earlier| *earlier > 0 || !is_idle).map(|earlier| earlier.saturating_sub(1));
+        self.latest = match self.latest {
+            Some(0) if is_idle => None,
+            Some(earlier) => Some(earlier.saturating_sub(1)),
+            None => None,
+        };
 
         // An admission ends with its write's own ReadyForQuery, even if the transaction stays open.
-        self.admitted.retain_mut(|(_, earlier)| earlier.checked_sub(1).map(|left| *earlier = left).is_some());
+        self.admitted.retain(|(_, earlier)| *earlier > 0);
+        for (_, earlier) in &mut self.admitted {
+            *earlier -= 1;
+        }
     }
 
     /// Drops all admissions, because the server has finished everything that it was sent.

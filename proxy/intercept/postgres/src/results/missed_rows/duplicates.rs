@@ -29,7 +29,8 @@ pub(crate) async fn check_key_error(
 ) -> Result<(), ClientError> {
     let resource = link.resource.clone();
     let lacks_parent = fault.state == NO_PARENT;
-    if !lacks_parent && !DUPLICATES.contains(&fault.state.as_str()) || fault.table.is_empty() {
+    let is_key_error = lacks_parent || DUPLICATES.contains(&fault.state.as_str());
+    if !is_key_error || fault.table.is_empty() {
         return Ok(());
     }
     let entry = backend_of(&resource).entry_named(&fault.schema, &fault.table).await;

@@ -59,13 +59,15 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
         return Ok(());
     }
 
-    // Find the marked tables. The same query gives the OID of this write's table, which is remembered for the test above. If the
-    // write may have run code, the marks of this branch must say that it may have assigned any column (`note_opaque`).
+    // Find the marked tables. The same query gives the OID of this write's table.
     let rows = queries::run(link, MARKED, &[mark_class(xid), Param::text(name)]).await?;
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
-    match (oid, runs_code(link, statement, oid).await?) {
-        (Some(oid), false) => txn.targets.note_written(name, oid),
-        _ => txn.writes.marks.note_opaque(),
+    let may_have_run_code = runs_code(link, statement, oid).await?;
+    match oid {
+        // The next write to this table can then return early, above.
+        Some(oid) if !may_have_run_code => txn.targets.note_written(name, oid),
+        // The code may have assigned any column, which the marks of this branch must say.
+        Some(_) | None => txn.writes.marks.note_opaque(),
     }
     let marked: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 1)).collect();
     if marked.is_empty() {
@@ -76,10 +78,10 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
     // any dynamic SQL.
     let sources = queries::run(link, SOURCES, &[Param::text(statement.plan.code())]).await?;
     let mut sources = sources.iter().filter_map(|row| text_at(row, 0));
-    match sources.any(|source| marked.iter().any(|table| may_search(source, table))) {
-        true => Err(Stop::Refused(ClientError::behind_prepared_branch())),
-        false => Ok(()),
+    if sources.any(|source| marked.iter().any(|table| may_search(source, table))) {
+        return Err(Stop::Refused(ClientError::behind_prepared_branch()));
     }
+    Ok(())
 }
 
 /// Whether a write may run a trigger, cascade or function, in whichever schema its table is. Unlike `runs_code`, it needs no OID,

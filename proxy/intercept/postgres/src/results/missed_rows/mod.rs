@@ -22,7 +22,7 @@ mod skipped_inserts;
 use super::prediction::confirm_afterwards;
 use crate::{
     link::{Completion, End, Link, Stop},
-    statement::Execution,
+    statement::{Execution, Statement},
     transaction::{MissedRows, PendingCheck, Transaction},
 };
 use atone_proxy_isolation::missed_rows::MissCheck;
@@ -42,6 +42,10 @@ pub(crate) async fn note(
     selected: Option<Arc<ProposedRows>>,
     hidden: impl Iterator<Item = MissCheck>,
 ) {
+    // After an error the statement will not run.
+    if link.skips() {
+        return;
+    }
     let statement = &execution.statement;
 
     // `matches_rows`: it chooses existing rows by a condition. A *counted* statement, such as `MERGE` or `CALL`, is one whose
@@ -53,44 +57,54 @@ pub(crate) async fn note(
     };
     let mut checks = Vec::new();
 
-    // After an error (`skips`) or in a failed block, the statement will not run. `captures`: the session is in a global
-    // transaction, or its local writes are checked for global locks.
-    if link.skips() {
-        return;
-    } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
+    // `captures`: the session is in a global transaction, or its local writes are checked for global locks.
+    if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
         // `mark()` is the present moment in the proxy's copy of the global locks. After a duplicate-key error, it shows whether a
         // branch has been undone since.
         txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
 
-        // In a global transaction whose branches can be XA (`may_prepare`), earlier branches may be prepared and invisible. A
-        // prepared branch has *marks*, advisory locks that show which tables it has written.
+        // In a global transaction whose branches can be XA, earlier branches may be prepared and invisible.
         if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
-            txn.writes.marks.note_statement(statement.class());
-
-            // `Ok(None)`: the global transaction has no prepared branch whose writes could be missed. Without an answer from the
-            // coordinator, the marks in the database decide.
-            if !matches!(txn.binding.prepared_writes().await, Ok(None)) {
-                checks.extend(matches_rows.then_some(MissedRows::Prepared));
-                checks.push(MissedRows::IndirectReads);
-            } else if txn.writes.counters.are_expected()
-                && indirect_reads::may_run_code(link, statement).await
-            {
-                // The row counters are in use (`are_expected`), and the statement may run stored code. If this branch is prepared
-                // later, its marks must therefore say that any column may have been assigned.
-                txn.writes.marks.note_opaque();
-            }
+            checks = checks_for_prepared_branches(link, txn, statement, matches_rows).await;
         }
 
-        // An INSERT may skip duplicates, as with `ON CONFLICT DO NOTHING`. Its `mark` is such a moment too, and no advisory lock.
+        // An INSERT may skip duplicates, as with `ON CONFLICT DO NOTHING`.
         if may_insert && statement.plan.may_skip_inserts() {
             let mark = Box::pin(skipped_inserts::mark(link, txn, statement)).await;
             checks.push(MissedRows::SkippedInserts { mark, selected });
         }
     }
+    let Some(position) = link.pipeline.last_statement() else { return };
     for rows in hidden.map(Box::new).map(MissedRows::Hidden).chain(checks) {
-        let pending = |position| PendingCheck { execution: execution.clone(), position, rows };
-        txn.writes.to_check.extend(link.pipeline.last_statement().map(pending));
+        txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
     }
+}
+
+/// The checks for rows that a prepared XA branch of the same global transaction has written.
+///
+/// The statement's own branch may be prepared later too. So this also notes its assigned columns in `txn.writes.marks`, which
+/// become the advisory locks that those checks read.
+async fn checks_for_prepared_branches(
+    link: &Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    matches_rows: bool,
+) -> Vec<MissedRows> {
+    txn.writes.marks.note_statement(statement.class());
+
+    // Without an answer from the coordinator, the checks run, and the locks in the database decide.
+    let has_no_prepared_branch = matches!(txn.binding.prepared_writes().await, Ok(None));
+    let mut checks = Vec::new();
+    if !has_no_prepared_branch {
+        if matches_rows {
+            checks.push(MissedRows::Prepared);
+        }
+        checks.push(MissedRows::IndirectReads);
+    } else if txn.writes.counters.are_expected() && indirect_reads::may_run_code(link, statement).await {
+        // Stored code may assign any column. In the other case, the check for indirect reads notes that.
+        txn.writes.marks.note_opaque();
+    }
+    checks
 }
 
 /// Whether a statement that has run needs this check. Most have found all the rows that they name, and need none. Nor does a

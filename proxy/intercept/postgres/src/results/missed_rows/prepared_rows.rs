@@ -110,29 +110,45 @@ pub(crate) async fn check(
     let unchanged: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 3)).collect();
     if !has_prepared_inserts
         && let Some(branches) = updating_branches
-        && let Some(Filled { sql: condition, params: used }) =
-            statement.plan.comparisons().condition_on(statement.values(), &unchanged)
+        && !may_match_updated_row(link, execution, name, branches, &unchanged).await?
     {
-        // `condition` has only the statement's comparisons on unchanged key columns. So it holds for the visible version of any
-        // row whose prepared version would match. For example, of `customer = 7 AND total > 5` only `customer = 7` remains, if
-        // `customer` is such a column. The query then looks whether a branch has replaced a row of customer 7. A nonzero `xmax`
-        // names the transaction that has replaced or locked a version.
-        let mut params = execution.params(&used);
-        params.push(Param::text(branches));
-        let sql = format!(
-            "WITH versions AS (SELECT xmax AS replacer FROM {name} WHERE {condition} AND xmax <> '0'), \
-             branches AS (SELECT pg_catalog.unnest(${}::pg_catalog.xid[]) AS branch) {IS_REPLACED}",
-            params.len()
-        );
-        if queries::run(link, &sql, &params).await?.is_empty() {
-            return Ok(());
-        }
+        return Ok(());
     }
     Err(Stop::Refused(ClientError::misuse(format!(
         "the statement may have missed rows that an earlier local transaction of global transaction {xid} wrote \
          to {name}. That XA branch is prepared, and its changes are invisible until the decision. Write the table in \
          one local transaction"
     ))))
+}
+
+/// Whether the statement's condition may hold for a row of the table `name` as one of the prepared `branches` has left it.
+///
+/// Nobody can read that version. But it agrees with the visible one in the `unchanged` key columns, so only the comparisons on
+/// those are used. For example, of `customer = 7 AND total > 5` only `customer = 7` remains. The query then looks whether a
+/// branch has replaced a row of customer 7.
+async fn may_match_updated_row(
+    link: &mut Link,
+    execution: &Execution,
+    name: &str,
+    branches: &str,
+    unchanged: &[&str],
+) -> Result<bool, Stop> {
+    let statement = &execution.statement;
+    let Some(Filled { sql: condition, params: used }) =
+        statement.plan.comparisons().condition_on(statement.values(), unchanged)
+    else {
+        return Ok(true);
+    };
+
+    // A nonzero `xmax` names the transaction that has replaced or locked a version.
+    let mut params = execution.params(&used);
+    params.push(Param::text(branches));
+    let sql = format!(
+        "WITH versions AS (SELECT xmax AS replacer FROM {name} WHERE {condition} AND xmax <> '0'), \
+         branches AS (SELECT pg_catalog.unnest(${}::pg_catalog.xid[]) AS branch) {IS_REPLACED}",
+        params.len()
+    );
+    Ok(!queries::run(link, &sql, &params).await?.is_empty())
 }
 
 /// For a statement whose tables are not known: fails if a prepared branch of the xid has inserted into or updated any table.

@@ -19,8 +19,8 @@ pub(crate) async fn run(link: &mut Link, sql: &str, params: &[Param]) -> Result<
         pipeline.sync();
     }
     let mut ran = link.run_own(&mut pipeline).await?;
-    ran.error.map_or_else(
-        || Ok(ran.kept.pop().unwrap_or_default()),
-        |error| Err(Stop::Server(error.message.frame)),
-    )
+    match ran.error {
+        Some(error) => Err(Stop::Server(error.message.frame)),
+        None => Ok(ran.kept.pop().unwrap_or_default()),
+    }
 }

@@ -51,7 +51,7 @@ const RESOLVE: &str = concat!(
 /// An insert into a table that is never locked or undone (`is_unprotected`) is not checked, and need not wait.
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let Some([insert]) = statement.plan.skipping_inserts()
-        && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
+        && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.oid_of(&insert.table)).await
         && entry.is_unprotected(&link.resource.rules)
     {
         return link.resource.undecided.mark();
@@ -85,11 +85,14 @@ pub(crate) async fn check(
         };
         let table = TableUses::whole(&Reach::only([entry.name.clone()].into()));
         let mut check = Check { link, txn, insert, entry: &entry, table };
-        let state = check.table_state(mark).await?;
-        if state == TableState::Free {
+
+        // Step 1.
+        if check.table_state(mark).await? == TableState::Free {
             continue;
         }
-        // A query that reads the written table gives other rows once the insert has changed that.
+
+        // `selected` reads the proposed rows again. If it reads the written table, it gives the same rows only if the insert has
+        // stored none.
         let selects_same_rows = || count == Some(0) || !reads_its_table(statement);
         let selected = match selected {
             Some(rows) if inserts.len() == 1 && selects_same_rows() => Some(rows),
@@ -107,6 +110,8 @@ pub(crate) async fn check(
         {
             continue;
         }
+
+        // Step 3.
         check.by_table(mark).await?;
     }
     Ok(())
@@ -129,10 +134,11 @@ struct ResolvedTable {
     is_readable: bool,
 }
 
+/// Resolves the name. The query also reads `atone.lock_wait`, so a session that has set that cannot use its cache.
 async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<ResolvedTable, Stop> {
-    let is_known_plain = txn.targets.get(name) == Some(true);
+    let is_known_plain = txn.targets.is_plain(name) == Some(true);
     if is_known_plain && !txn.targets.sets_lock_wait() {
-        return Ok(ResolvedTable { oid: txn.targets.number(name), is_readable: may_be_plain(link, name) });
+        return Ok(ResolvedTable { oid: txn.targets.oid_of(name), is_readable: may_be_plain(link, name) });
     }
     let rows = queries::run(link, RESOLVE, &[Param::text(name)]).await?;
     link.settings.lock_wait_returned(&rows)?;
@@ -194,17 +200,22 @@ impl Check<'_> {
         //
         // For example, the query finds row 7, and its key has no holder. But the table has had an undo since the mark, which may
         // have removed row 7 just after the query. So the query is repeated. If it finds the same version, the row has stayed.
-        let mut checked = None;
+        let mut checked: Option<BTreeSet<Row>> = None;
         for _ in 0..MAX_REPEATS {
             let rows: BTreeSet<Row> = queries::run(self.link, sql, params).await?.into_iter().collect();
-            match checked {
+            if let Some(checked) = checked {
                 // A version is NULL if the snapshot may be too old to show a change.
-                Some(_) if rows.iter().any(|row| text_at(row, 1).is_none()) => break,
+                if rows.iter().any(|row| text_at(row, 1).is_none()) {
+                    return Ok(false);
+                }
                 // These versions existed before and after a moment in which they had no holder.
-                Some(checked) if checked == rows => return Ok(true),
-                Some(_) | None => {}
+                if checked == rows {
+                    return Ok(true);
+                }
             }
-            let Some(wanted) = self.keys(&rows).await? else { break };
+
+            // Wait for the holders of the rows.
+            let Some(wanted) = self.keys(&rows).await? else { return Ok(false) };
             let wait = self.link.lock_wait();
             let free = self.txn.lock_check(self.link).await_free(wanted, wait).await;
             free.map_err(|error| self.txn.retryable_lock_error(&error))?;
@@ -213,6 +224,8 @@ impl Check<'_> {
             if self.insert.locks {
                 return Ok(true);
             }
+
+            // Another round is needed only if the table has had an undo since the mark.
             let TableState::Undone(now) = self.table_state(mark).await? else { return Ok(true) };
             mark = now;
             checked = Some(rows);

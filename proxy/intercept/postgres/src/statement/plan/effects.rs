@@ -90,11 +90,12 @@ impl Plan {
 
         let mut reached = catalog.reached_by(self.sql.as_bytes());
         if self.starts_with(&["DO"]) {
-            // Its body is a string, in which the lexer sees no names, so it is searched separately. `true` asks for its effects
-            // inside a global transaction. `chooses_names` says that it may change what names mean, as by setting the
-            // `search_path`.
-            reached.local = catalog.within_block(&self.sql, false);
-            reached.global = catalog.within_block(&self.sql, true);
+            // Its body is a string, in which the lexer sees no names, so it is searched separately.
+            let body_effects = |is_global| catalog.within_block(&self.sql, is_global);
+            reached.local = body_effects(false);
+            reached.global = body_effects(true);
+
+            // Whether it may change what names mean, as by setting the `search_path`.
             reached.chooses_names = catalog.block_chooses_names(&self.sql);
         }
         let effects = Arc::new(Effects {
@@ -141,8 +142,8 @@ impl Plan {
             };
             let searches = catalog.stored_code.reach(&self.own_code(), own, &note, None);
 
-            // The first definition with dynamic SQL ends the search, whatever its schema. Others may have gone unseen, so one
-            // schema then counts as several.
+            // The first definition with dynamic SQL ends the walk with `Everywhere`. It may be in a schema that the session does
+            // not use, and the walk may not have reached the other schemas. So one schema then counts as several.
             let schema_count = schemas.into_inner().len();
             let has_ended_early = searches == Searches::Everywhere;
             let spans_schemas = schema_count > 1 || (has_ended_early && schema_count == 1);

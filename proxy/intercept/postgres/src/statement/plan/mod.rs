@@ -315,11 +315,14 @@ impl Plan {
     pub(crate) fn has_sources(&self) -> bool {
         let traits = &self.traits;
         *self.on_demand.has_sources.get_or_init(|| {
-            // If the conditions are not understood, a statement with a query counts, unless it returns table rows and has no
-            // write.
-            !traits.is_plain_read
-                && traits.may_run_query
-                && self.conditions().map_or(!traits.returns_table_rows, Conditions::has_sources)
+            if traits.is_plain_read || !traits.may_run_query {
+                return false;
+            }
+            match self.conditions() {
+                Some(conditions) => conditions.has_sources(),
+                // Its query is not understood. It counts as a source, unless its rows go to the client.
+                None => !traits.returns_table_rows,
+            }
         })
     }
 

@@ -30,9 +30,14 @@ pub(crate) struct SessionChanges {
     pub(crate) mentions_strings: bool,
     /// The statement's changes to `client_encoding`.
     pub(crate) encoding: Assigned,
-    /// The statement's change to `atone.lock_wait`. It is `None` if there is none. `Ok` has the new value, which is `None` after
-    /// a RESET or for DEFAULT. `Err` is the message for an invalid value of that setting or of `atone.isolation`. A later query
-    /// confirms the value, since a rollback may revert it.
+    /// The statement's change to `atone.lock_wait`. A later query confirms the value, since a rollback may revert it.
+    ///
+    /// | statement | value |
+    /// |---|---|
+    /// | `SET atone.lock_wait = '2s'` | `Some(Ok(Some(2 s)))` |
+    /// | `RESET atone.lock_wait`, or a SET to `DEFAULT` | `Some(Ok(None))` |
+    /// | An invalid value for `atone.lock_wait` or for `atone.isolation` | `Some(Err(message))` |
+    /// | Any other | `None` |
     pub lock_wait: Option<Result<Option<Duration>, String>>,
     /// The statement's first keyword shows that it may change what names mean or what the session may do, as `SET search_path`,
     /// `SET ROLE` and DDL do.

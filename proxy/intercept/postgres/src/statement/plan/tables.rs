@@ -100,9 +100,8 @@ impl TablePlan<'_> {
     /// for the statement's values.
     pub(crate) fn key_query(&self) -> Option<&Fragment> {
         let make = || {
-            // Each item says what the query returns for a table. `None` would be the whole row. For an unknown table the query
-            // returns no values at all, which is `KeyParts::default()`. `key_rewrite` uses `None` there, and so gets the whole
-            // row.
+            // Each item says what the query returns for a table. Nothing is reserved in an unknown table, so it gets no values
+            // (`KeyParts::default()`). `None` would ask for the whole row.
             let keys = self.entries().iter().map(|entry| match entry {
                 Some(entry) => Some(key_parts(entry, KeysOf::ReadRows)),
                 None => Some(KeyParts::default()),

@@ -31,7 +31,7 @@ use atone_sql::{
 const READS: &str = "SELECT SHOW VALUES TABLE BEGIN START COMMIT END ROLLBACK ABORT SAVEPOINT RELEASE SET RESET FETCH MOVE \
     CLOSE DEALLOCATE LISTEN UNLISTEN NOTIFY DISCARD VACUUM CHECKPOINT";
 
-/// First words of statements that may write rows, themselves or through a function. See `is_counted`.
+/// First words of statements that may write rows, themselves or through a function. See `kind_may_write_rows`.
 const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
 
 /// What a statement means for the start of a transaction block.
@@ -81,9 +81,8 @@ pub(crate) struct Traits {
     /// function call, as in `EXECUTE p(f())`.
     pub(crate) has_second_parenthesis: bool,
     /// By its first words, the statement is of a kind that may write rows. Callers use it to tell which `Unsupported` statements
-    /// may do so, such as `CREATE TABLE … AS`. Unless it is a plain write, only the row counters reveal those rows. Despite the
-    /// name, this differs from `Class::Counted`: it holds for any `SELECT` too.
-    pub(crate) is_counted: bool,
+    /// may do so, such as `CREATE TABLE … AS`. It holds for any `SELECT` too, which may call a function.
+    pub(crate) kind_may_write_rows: bool,
     /// The statement may update or delete rows. This matters for a statement whose tables are not known.
     pub(crate) may_change_existing_rows: bool,
     /// The statement has one of the words that begin a write.
@@ -125,35 +124,18 @@ impl Traits {
 
         // A function call needs a parenthesis. The parser gives a read that may write through a function the class
         // `Counted::Plain`, and has ruled nothing out for an `Unsupported` statement.
-        let may_call =
+        let may_write_by_call =
             text.contains(&b'(') && matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
 
         // A statement that starts like a read is harmless, unless another statement follows it, it locks rows or it calls a
         // function. Any other statement may write, unless it is empty.
         let may_write = if starts_with(text, READS) {
-            is_several || may_lock || may_call
+            is_several || may_lock || may_write_by_call
         } else {
             *class != Class::Empty
         };
-        let block_role = if is_several {
-            BlockRole::Several
-        } else if starts_with(text, "BEGIN START") {
-            BlockRole::Begins
-        } else if starts_with(text, "SET") && mentions(text, b"SET TRANSACTION ISOLATION") {
-            BlockRole::SetsLevel
-        } else {
-            BlockRole::Other
-        };
-
-        // The parser has looked for calls in a write and in an identified locking read. A `Counted` statement may run any code.
-        // For the other classes, any parenthesis counts as a call.
-        let calls = match class {
-            Class::Write(write) => write.calls,
-            Class::Locking(Some(locking)) => locking.calls,
-            Class::Counted(_) => true,
-            _ => text.contains(&b'('),
-        };
-
+        let block_role = if is_several { BlockRole::Several } else { role_of_single_statement(text) };
+        let calls = may_call_writing_function(text, class);
         let write = if is_write { outline.and_then(with_main_block) } else { None };
         let plain_target = write.filter(|_| !calls).and_then(|(outline, block)| target(outline, block));
 
@@ -164,10 +146,11 @@ impl Traits {
         let names_table = mentions_any("FROM TABLE") || starts_with(text, "COPY");
         let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && names_table;
 
-        // `is_counted` leaves out two forms that execute a query: `TABLE t`, and `COPY (SELECT …) TO STDOUT`.
-        let is_counted = is_counted(sql);
+        // `executes`: the statement runs a query or a write. Most that do are of a kind that may write rows. Two more forms run a
+        // query: `TABLE t`, and `COPY (SELECT …) TO STDOUT`.
+        let kind_may_write_rows = kind_may_write_rows(sql);
         let copies_query = starts_with(text, "COPY") && mentions_any("SELECT RETURNING");
-        let has_query_or_write = is_counted || starts_with(text, "TABLE") || copies_query;
+        let has_query_or_write = kind_may_write_rows || starts_with(text, "TABLE") || copies_query;
         let executes = has_query_or_write && !is_only_planned(text);
 
         // `has_second_table`: the statement may use another table than a write's own, as in a subquery, `DELETE … USING`,
@@ -195,7 +178,7 @@ impl Traits {
             may_select_all: text.contains(&b'*'),
             calls,
             has_second_parenthesis: places(text, b"(").nth(1).is_some(),
-            is_counted,
+            kind_may_write_rows,
             may_change_existing_rows: !is_write && may_change_existing_rows(sql),
             names_write: mentions_any("INSERT UPDATE DELETE MERGE"),
             locks_beside_write: (is_write || is_unparsed) && locks_other_table(sql),
@@ -209,6 +192,28 @@ impl Traits {
             returned_column: write.and_then(|(outline, block)| returned_column(outline, block)),
             plain_target,
         }
+    }
+}
+
+fn role_of_single_statement(text: &[u8]) -> BlockRole {
+    if starts_with(text, "BEGIN START") {
+        BlockRole::Begins
+    } else if starts_with(text, "SET") && mentions(text, b"SET TRANSACTION ISOLATION") {
+        BlockRole::SetsLevel
+    } else {
+        BlockRole::Other
+    }
+}
+
+fn may_call_writing_function(text: &[u8], class: &Class) -> bool {
+    match class {
+        // The parser has looked for calls in a write and in an identified locking read.
+        Class::Write(write) => write.calls,
+        Class::Locking(Some(locking)) => locking.calls,
+        // Such a statement may run any code.
+        Class::Counted(_) => true,
+        // Otherwise any parenthesis counts as a call.
+        _ => text.contains(&b'('),
     }
 }
 
@@ -278,7 +283,7 @@ fn may_lock(text: &[u8]) -> bool {
 
 /// Whether the statement may write rows, judged by its first word after any opening parentheses. A CREATE counts only if it
 /// runs a query or a function.
-fn is_counted(text: &str) -> bool {
+fn kind_may_write_rows(text: &str) -> bool {
     let mut rest = skip_comments(text.as_bytes());
     while let Some(inside) = rest.strip_prefix(b"(") {
         rest = skip_comments(inside);
@@ -365,7 +370,7 @@ mod tests {
             "; ;UPDATE t",
             "( -- x\n(SELECT pg_notify('a', 'b')))",
         ] {
-            assert!(is_counted(text), "{text}");
+            assert!(kind_may_write_rows(text), "{text}");
         }
     }
 
@@ -377,7 +382,7 @@ mod tests {
             ("IN (1, s.f())", true),
         ] {
             assert_eq!(
-                is_counted(&format!("CREATE TABLE p PARTITION OF t FOR VALUES {bounds}")),
+                kind_may_write_rows(&format!("CREATE TABLE p PARTITION OF t FOR VALUES {bounds}")),
                 calls,
                 "{bounds}"
             );
