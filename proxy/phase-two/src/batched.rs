@@ -95,6 +95,8 @@ pub(crate) async fn undo(
     counters: &DeclaredCounters,
 ) -> Result<bool, BackendError> {
     match attempt(tx, signer, record, entries, counters).await {
+        // After a lock timeout, the stepwise undo would only wait for the same lock again. So that error ends the task, which the
+        // coordinator retries later.
         Err(error) if error.refusal().is_some() || (error.is_server_error() && !error.is_lock_wait()) => {
             Ok(false)
         }

@@ -208,7 +208,8 @@ impl Found {
             };
             let state = match RowState::of(&images) {
                 _ if !is_known => RowState::Unknown,
-                // In a table without a key, a row that the branch has added and that is gone again blocks the undo.
+                // In a table without a key, a row that the branch has added and that is gone again blocks the undo. Another
+                // session may have changed its values, which cannot be told from a deletion, so the row may still be there.
                 RowState::AsBefore if row_entry.key.is_empty() => RowState::Deleted,
                 state => state,
             };

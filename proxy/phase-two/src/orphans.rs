@@ -24,7 +24,9 @@ pub struct StoredBranch<'a> {
 }
 
 impl<'a> StoredBranch<'a> {
-    /// All such branches of a database, in the order in which they must be undone.
+    /// All such branches of a database, in the order in which they must be undone. The prepared ones come first, because an undo
+    /// could wait for their row locks. The others follow newest first, since a newer one may have overwritten an older one's
+    /// rows.
     #[dyn_future]
     pub async fn all(backend: &'a Backend) -> Result<Vec<Self>, BackendError> {
         let prepared = match backend.prepared().await {

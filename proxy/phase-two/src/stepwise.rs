@@ -147,6 +147,7 @@ impl Undo<'_> {
         if !steps.is_empty() {
             self.check_restored(&record, &entries).await?;
             self.check_copies(&record, &entries, expected_copies).await?;
+            // An operator's `Restore` accepts other computed values, as it accepts an assumed time zone above.
             if !forced {
                 self.check_computed_values(&record, &entries, environment).await?;
             }

@@ -121,7 +121,8 @@ impl Postgres {
                 let query = Query { sql: &sql, params: &bound(&params), columns: &["bool"] };
                 let violated = match session.query_as(&runner, query).await {
                     Ok(found) => found.iter().any(|row| row.try_get(0).unwrap_or(true)),
-                    // A permanent error also counts as a violation. That is how a domain's constraint shows one.
+                    // A permanent error also counts as a violation. That is how a domain's constraint shows one. Neither return
+                    // needs `end_reading`: a session that is dropped in a transaction is closed, and the server rolls back.
                     Err(error) if error.refusal().is_some() => return Ok(Some(name)),
                     Err(error) => return Err(error),
                 };

@@ -139,6 +139,7 @@ impl Postgres {
 
         // Check replication: whether commits wait for a standby, whether the server's restarts and failovers can be detected, and
         // whether a publication includes the schema `atone`.
+        // The finding on standbys is only advice, so it is left out if its query fails.
         if let Ok(row) = client.query_typed_one(STANDBYS, &[]).await {
             let standbys: i64 = row.try_get(0).map_err(database)?;
             let is_synchronous: bool = row.try_get(1).map_err(database)?;

@@ -134,6 +134,7 @@ impl Postgres {
 
         // Dynamic SQL may name any table. For `Follow::Writes`, any EXECUTE counts as that. Otherwise it counts only if the text
         // may also be built, with `format` or `||`.
+        // An EXECUTE of one plain string has its names among `seen_words` already, since strings are searched too.
         let may_build_sql = seen_words.contains("format") || text.contains("||");
         let has_dynamic_sql = (how == Follow::Writes || may_build_sql) && seen_words.contains("execute");
         Ok(if has_dynamic_sql { Reach::Everything } else { Reach::Tables(tables) })

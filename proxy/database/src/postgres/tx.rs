@@ -484,7 +484,8 @@ impl Tx {
         let statement = self.prepare(&step.sql).await?;
         let values = typed(step, statement.params().iter().cloned());
 
-        // As the owner, the prepared statement only supplies the parameters' types.
+        // As the owner, the prepared statement only supplies the parameters' types. The step needs no savepoint here, because
+        // after an error of such a call, `query_as` leaves the transaction as it was before the call.
         if runner.owner.is_some() {
             let query = Query { sql: &step.sql, params: &bound(&values), columns: &[] };
             return self.query_as(&runner, query).await.map(drop);

@@ -114,7 +114,9 @@ impl Postgres {
         let finish = format!("{verb} PREPARED '{name}'");
 
         // Nearly every branch commits, and belongs to the same role as the previous one, which the connection still has. So try
-        // that first.
+        // that first. Its error can be dropped: the steps below handle another role and a transaction that is gone, and return
+        // any
+        // other error.
         if verb == "COMMIT" && session.run(&finish).await.is_ok() {
             return Ok(primary);
         }

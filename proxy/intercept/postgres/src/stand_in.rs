@@ -35,7 +35,8 @@ fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
     varies_only_by_tag && statement.has_fixed_types() && statement.has_reusable_body() && link.uses_utf8()
 }
 
-/// Whether a read can have a stand-in: it lists its result columns by name, and names one row by a unique key.
+/// Whether a read can have a stand-in: it lists its result columns by name, and names one row by a unique key. The stand-in wraps
+/// each column, so it must know their number. It has the body as a subquery, where no semicolon may remain.
 fn is_read_by_key(link: &Link, statement: &Statement, name: &[u8]) -> bool {
     is_prepared_anew(link, statement, name)
         && statement.plan.listed_columns().is_some()

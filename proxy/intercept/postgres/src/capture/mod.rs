@@ -125,7 +125,7 @@ pub(crate) async fn capture<'a>(
     // Note that the portal has run with capture, and that no rows are left over for a further Execute yet.
     link.portals.captured(&execution.bind.portal, Some(VecDeque::new()));
 
-    // Record the statement for operators to see.
+    // Show the statement to operators, and note it in the write log, which reports it to the coordinator if Atone fails it.
     txn.show_statement(statement);
     let rewritten = Rewritten::prepare(link, txn, execution).await?;
     match statement.class() {
@@ -135,7 +135,8 @@ pub(crate) async fn capture<'a>(
         }
 
         // A poll is repeated only if it has neither NOWAIT nor SKIP LOCKED (`waits`), its Execute asks for all rows, and it calls
-        // no function that may write.
+        // no function that may write. Any other poll runs once, and waits for the holders of its rows while it has their row
+        // locks.
         Class::Locking(Some(locking))
             if reserved.polls && locking.waits && execution.limit == 0 && !statement.calls() =>
         {

@@ -302,6 +302,7 @@ impl Search<'_> {
 
         // Of the committed rows that some transaction has locked or removed, take those that this one no longer sees.
         for (part, gone) in found.iter_mut().zip(query_all(self.link, &queries, &entries).await?) {
+            // The query returns their places as two aggregates, which are NULL if the transaction still sees every row.
             if let Some([at, by]) = texts(gone).as_deref() {
                 let places = Places { at: at.clone(), by: by.clone() };
                 part.removed =

@@ -231,7 +231,9 @@ impl CheckedRead {
             Arc::make_mut(&mut execution.bind).results = vec![1];
         }
 
-        // `may_have_set` says that the session may have changed `atone.isolation`, in which case the read needs a gate.
+        // `may_have_set` says that the session may have changed `atone.isolation`. The read then needs a gate, whose result only
+        // the
+        // ordinary run evaluates, so it gets no stand-in.
         let may_stand_in = may_sync && !reads.may_have_set();
         let stand_in = if may_stand_in { StandIn::open(link, txn, &execution) } else { None };
         link.open(&execution);
@@ -461,6 +463,8 @@ impl CheckedRead {
         let is_certain =
             |rows: &&TableUses| self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since);
         let rows = self.uses.as_deref().filter(is_certain).unwrap_or(&any_row);
+        // `Held` ends the wait as soon as a writer's rollback is decided. The read cannot run again, so the undo is not worth
+        // awaiting.
         let check = RowsRead { rows, execution: Some(execution), since, locks: RowLocks::Held };
         let failure = match check.await_writers(link, txn).await {
             Ok(None) => return Ok(()),
@@ -768,7 +772,8 @@ impl CheckedRead {
 
     /// Restarts a transaction that has only run the read, so that the next run has a new snapshot. Returns whether it has.
     ///
-    /// A Sync ends an implicit transaction. A block begins again only if the read was its first statement.
+    /// A Sync ends an implicit transaction. That is ruled out while the row counters are in use, because the Sync would commit
+    /// before they have shown that the read has not written. A block begins again only if the read was its first statement.
     async fn restart_transaction(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
         let only_reads =
             self.execution.as_ref().is_some_and(|execution| *execution.statement.class() == Class::Read);

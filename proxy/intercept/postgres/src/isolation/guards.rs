@@ -179,8 +179,9 @@ pub(crate) async fn await_advisory_locks(
     }
     let xid = txn.binding.xid();
 
-    // Outside the mode XA, the branch gets a global lock for each advisory lock. Their keys belong to the pseudo-table
-    // `AdvisoryLock::TABLE`, which is enlisted like a real one.
+    // A branch that commits locally loses its advisory locks, so it gets a global lock for each. Their keys belong to the
+    // pseudo-table `AdvisoryLock::TABLE`, which is enlisted like a real one. The mode XA needs none, because a prepared
+    // transaction keeps its advisory locks until the decision.
     if xid.is_some() && resource.backend.mode() != Mode::Xa {
         resource.enlist(AdvisoryLock::TABLE).await;
         txn.writes.open_branch().specific.advisory_locks.extend(taken.iter().map(AdvisoryLock::lock_key));

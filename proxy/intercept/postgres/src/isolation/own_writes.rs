@@ -44,6 +44,7 @@ pub(crate) async fn note_self_contained_statement(
     // * It is neither partitioned nor a partition (`stands_alone`).
     // * It is not unlogged, foreign or a catalog (`non_transactional`).
     // * It is not excluded from locking and undo (`is_unprotected`).
+    // Otherwise the statement is not refused. It runs with the row counters, which show the tables that it has really changed.
     let mut tables = Vec::new();
     for name in table_names(link, statement) {
         let entries = backend_of(&link.resource)

@@ -80,7 +80,8 @@ pub(crate) use streaming::StreamCheck;
 /// The rows of a simple Query are forwarded when this much is buffered.
 const BUFFER_LIMIT: usize = 1 << 20;
 
-/// The portal in which the proxy runs those of its own queries that stay prepared.
+/// The portal in which the proxy runs those of its own queries that stay prepared. Most read the server's row counters, hence the
+/// name.
 const PORTAL: &str = "atone counts";
 
 /// Both sockets of a session, and what the proxy knows of the protocol's state on them.

@@ -275,8 +275,11 @@ impl Pipeline {
         self.awaited.push_back((Expected::Sync, ReplyAction::Drop));
     }
 
-    /// Queues an empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an Execute. If the
-    /// client's last message was a Query, this restores that order after the proxy's own statements.
+    /// Queues an empty simple Query, so that the next Sync directly follows a Query.
+    ///
+    /// On PostgreSQL 18, the client's `Execute, Query, Sync` commits nothing: a Sync directly after such a Query leads to a
+    /// rollback (see `super::batch`). With the proxy's own Executes between that Query and the Sync, the server would commit. The
+    /// empty Query goes after them, so that the client gets the same outcome as without a proxy.
     pub(crate) fn query_nothing(&mut self) {
         build::empty_query(&mut self.out);
         self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));

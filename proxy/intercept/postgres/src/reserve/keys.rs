@@ -39,6 +39,7 @@ use std::sync::Arc;
 
 /// Returns the OID of the relation named `$1`, and whether the client may read all of its columns. Only a table, a partitioned
 /// table or an index is found, and no temporary one.
+/// Indexes are included for `ddl::queue`, which resolves the names in DDL such as `DROP INDEX` with the same query.
 ///
 /// A wait tells the client something of a table's rows, so it must be allowed to read at least one column.
 /// `to_regclass` fails for a schema that the client may not use, which a view or a routine can name.
@@ -127,8 +128,10 @@ impl<'a> ExpectedKeys<'a> {
         let plan = &execution.statement.plan;
         let mut entries = Vec::with_capacity(plan.tables.len());
         for name in &plan.tables {
-            // Ask the server even in an implicit transaction. Where the lookup of its own table fails, the statement would fail
-            // too.
+            // Unlike `table_named`, ask the server even in an implicit transaction. The statement is a write or locking read, and
+            // no procedure that must be able to commit. A failed lookup fails that transaction, but the statement would have
+            // failed
+            // on the same name.
             let may_query = true;
             let mut entry = find_table(link, txn, name, may_query).await?;
             if let Some(found) = &entry

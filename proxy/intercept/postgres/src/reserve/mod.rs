@@ -115,7 +115,7 @@ pub(crate) async fn reserve(
     }
 
     // Wait for the hidden rows of its routines, triggers and views. The text of an EXECUTE shows no table, so the prepared
-    // statement takes its place from here on, unless that has `SKIP LOCKED`.
+    // statement takes its place from here on, unless that has `SKIP LOCKED` and so must not wait.
     let prepared =
         link.executed_by(statement).filter(|prepared| prepared.statement.plan.skipped_tables().is_empty());
     let searcher = match &prepared {

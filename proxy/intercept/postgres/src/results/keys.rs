@@ -141,13 +141,16 @@ fn decode_keys(
             decoded.heir_oids.insert(row.found);
             continue;
         }
+        // If the table was just altered, the old version does not fit. But neither does the new one, which gives `None` below.
         let old = row.old.convert(key_of).unwrap_or(Before::Absent);
         decoded.keys.push(RowImages { now: key_of(&row.row)?, old });
     }
     Some(decoded)
 }
 
-/// Whether a write may change the key of an existing row: it assigns a key column, or updates a table that has triggers or no key.
+/// Whether a write may change the key of an existing row. It may assign a key column, or a trigger may do so. In a table without
+/// a
+/// key, all values of a row are its key, so any update changes it.
 fn may_change_keys(write: &Write, entry: &Entry, table: &Table) -> bool {
     let is_key =
         |column: &String| table.key.parts.iter().any(|part| table.columns[part.column].name == *column);
@@ -161,7 +164,8 @@ fn may_change_keys(write: &Write, entry: &Entry, table: &Table) -> bool {
 }
 
 /// A write has returned nothing relevant, but its triggers and functions may have written. If the counters have a baseline, the
-/// commit must read them.
+/// commit must read them. There is none only if the proxy has found that the write can change no other rows
+/// (`capture::rewritten`).
 fn rely_if_counted(writes: &mut WriteSet) {
     if writes.counters.known() {
         writes.counters.rely();

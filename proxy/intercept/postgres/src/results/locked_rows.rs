@@ -44,7 +44,8 @@ pub(crate) async fn check_locked_rows(
         return Err(ClientError::too_large(&format!("the read would lock over {limit} rows (max_rows)")));
     }
 
-    // Build the request for the rows' keys, and for the tables in which they have none.
+    // Build the request for the rows' keys, and for the tables in which they have none. FOR KEY SHARE asks for the rows' own keys
+    // too, although its branch will lock only their referenced values: an undecided update of any column could be in its result.
     let resource = link.resource.clone();
     let RowsToCheck { keyed_rows, whole_tables } = find_keys(&resource, locking, returned).await?;
     let shared = !locking.exclusive;

@@ -154,8 +154,8 @@ impl Session {
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
         }
 
-        // A global transaction must capture the rows. A local read is captured only if its tables are *plain*: the client may
-        // read them, and they have no rules or policies.
+        // A global transaction must capture the rows. A local read is captured only if the added columns cannot make it fail: the
+        // client may read its tables, and they have no rules. Policies do no harm, because they apply to the read anyway.
         if txn.binding.is_bound() || locks_plain_tables(link, txn, statement).await? {
             return self.capture(execution, reserved).await;
         }

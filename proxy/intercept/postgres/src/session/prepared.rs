@@ -51,6 +51,7 @@ pub(crate) async fn on_parse(
     link.statements.parse_sent(name, statement, link.batch.has_executed());
     match statement.class() {
         _ if !statement.is_utf8() => link.pipeline.pass(&message.frame, Expected::Parse),
+        // A SET of the xid needs no placeholder, because the server accepts it like any custom setting.
         Class::Control(control) if control.function != Function::SetXid => {
             let (text, types) = placeholder(control, &statement.types);
             link.pipeline.parse(&String::from_utf8_lossy(name), text.as_bytes(), &types, ReplyAction::Pass);

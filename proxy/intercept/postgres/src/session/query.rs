@@ -252,7 +252,8 @@ impl Session {
         let link = &mut self.link;
         let mut blocks = MultiStatement::default();
         link.batch.query_received(&link.block, statements.len());
-        // A simple Query destroys the unnamed statement.
+        // A simple Query destroys the unnamed statement. The server gets no Query here, so it is told to close that statement. A
+        // control statement queues no Close, because with an empty queue the proxy can answer it without a round trip.
         link.statements.remove(b"");
         if !statements.iter().all(is_control) {
             link.pipeline.close(b'S', "");

@@ -137,7 +137,10 @@ impl Transaction {
         self.binding.write_log.statement_begun(self.binding.joined().or(tagged), statement.plan.clone());
     }
 
-    /// Records a write or locking read, for operators to see.
+    /// Notes a write or locking read in the `write_log`, and shows it to operators.
+    ///
+    /// The first part affects the global commit. If Atone fails a noted write, a strict global transaction cannot commit until
+    /// the application has repeated that write and committed it.
     pub(crate) fn show_statement(&self, statement: &Statement) {
         // `is_new` is false if the branch has had the same statement before, apart from its values.
         let is_new = self.binding.write_log.note_write(self.binding.is_bound());

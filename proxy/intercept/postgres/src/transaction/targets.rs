@@ -272,7 +272,9 @@ impl Targets {
     pub(crate) fn resolved(&mut self, name: &str, target: Option<Target>, sets_lock_wait: bool) {
         self.learn(name, target.unwrap_or(Target::Other), sets_lock_wait);
 
-        // A missing table, or one with rules, is not cached for other sessions.
+        // A missing table, or one with rules, is not cached for other sessions. The shared cache could only say "not plain", for
+        // `NON_PLAIN_TTL`. A missing table may be created long before that, and a session must learn of rules by its own lookup,
+        // because they change how a write is sent (`has_rules`).
         if matches!(target, None | Some(Target::WithRules)) {
             return;
         }

@@ -11,6 +11,7 @@
 //!
 //! A prepared insert always fails the statement, unless that has found every row that it names by key. For a prepared update, the
 //! check looks whether the branch has replaced a row that could match.
+//! A prepared delete needs no check here: its row is still visible, so the statement meets that row's lock and does not miss it.
 
 use super::queries;
 use crate::{

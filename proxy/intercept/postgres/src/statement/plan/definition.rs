@@ -112,6 +112,7 @@ fn takes_tables(text: &str) -> bool {
     } else if is(0, &["ALTER"]) {
         is(1, &["TABLE"])
     } else if is(0, &["DROP"]) {
+        // CASCADE may drop tables or columns that depend on the object. Nothing can depend on a subscription.
         let cascades = !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]));
         is(1, &["TABLE", "SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"]) || cascades
     } else if is(0, &["CREATE"]) {

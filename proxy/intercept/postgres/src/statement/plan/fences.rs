@@ -65,6 +65,14 @@ fn within_block(sql: &[u8]) -> Vec<Need> {
 }
 
 /// What one statement needs, by its first words. DDL on a schema, index, type or domain affects tables that it does not name.
+///
+/// Only the forms that could break an undecided change need a fence:
+///
+/// * A rename, or a move to another schema. Lock keys and undo records have the old names of schemas, unique indexes, types and
+///   enum values.
+/// * A change of a composite type's attributes, or a domain's new constraint or NOT NULL. The type may then reject a before
+///   image.
+/// * A DROP with CASCADE, which also drops tables or columns.
 fn need(sql: &[u8]) -> Option<Need> {
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
     let word = |at: usize| all.get(at).map(|token| token.text(sql).to_ascii_uppercase()).unwrap_or_default();
