@@ -22,10 +22,9 @@ use tokio_postgres::{Error, Row, types::Type};
 /// 1. Whether it has a primary key, has no inheritance children, and no other table or type uses its row type.
 /// 2. The type of its column `$2`. That is NULL if a foreign key, an exclusion constraint or a unique index may use the column.
 ///
-/// These conditions keep the lock keys as they are, and the images of other tables. Without a key, a row's lock key is made of
-/// all
-/// its columns. The values of a column in a unique or foreign key are lock keys too. And a change of the columns also reaches the
-/// children, and every value that has the table's row type.
+/// These conditions make sure that the DDL changes no lock key and no image of another table. Without a key, a row's lock key is
+/// made of all its columns. The values of a column in a unique or foreign key are lock keys too. And a change of the columns also
+/// reaches the children, and every value that has the table's row type.
 const COLUMN: &str = "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) \
     AND (c.relkind = 'p' OR NOT c.relhassubclass) AND NOT EXISTS (SELECT FROM pg_type y JOIN pg_depend d \
       ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (y.oid, y.typarray) AND d.deptype = 'n' \

@@ -115,8 +115,7 @@ impl Postgres {
 
         // Nearly every branch commits, and belongs to the same role as the previous one, which the connection still has. So try
         // that first. Its error can be dropped: the steps below handle another role and a transaction that is gone, and return
-        // any
-        // other error.
+        // any other error.
         if verb == "COMMIT" && session.run(&finish).await.is_ok() {
             return Ok(primary);
         }

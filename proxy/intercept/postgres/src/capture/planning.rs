@@ -42,8 +42,7 @@ pub(crate) fn withhold_bind(
     }
 
     // Only the Bind of the unnamed portal is withheld. It is not while the proxy runs a failed batch again from its saved
-    // messages
-    // (`replay`), because the bytes that have arrived from the client are then not those that follow this Bind.
+    // messages (`replay`), because the bytes that have arrived from the client are then not those that follow this Bind.
     if !bind.portal.is_empty() || link.replay.is_pending() {
         return None;
     }

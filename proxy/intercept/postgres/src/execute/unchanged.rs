@@ -84,8 +84,7 @@ pub(crate) async fn run_watched(
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
         Watch::Untracked | Watch::Read | Watch::LockingRead => {}
         // The statement's tables are known from its text, so it needs no row counters. `show_statement` shows it to operators,
-        // and
-        // notes it in the write log. If Atone then fails it, that log keeps a strict global transaction from committing.
+        // and notes it in the write log. If Atone then fails it, that log keeps a strict global transaction from committing.
         Watch::ByText => txn.show_statement(statement),
         Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
         // A SAVEPOINT whose name the proxy cannot parse.

@@ -232,8 +232,7 @@ impl CheckedRead {
         }
 
         // `may_have_set` says that the session may have changed `atone.isolation`. The read then needs a gate, whose result only
-        // the
-        // ordinary run evaluates, so it gets no stand-in.
+        // the ordinary run evaluates, so it gets no stand-in.
         let may_stand_in = may_sync && !reads.may_have_set();
         let stand_in = if may_stand_in { StandIn::open(link, txn, &execution) } else { None };
         link.open(&execution);

@@ -100,8 +100,8 @@ impl OwnStatements {
         }
 
         // `own_name` gives a name such as `atone 7`. Those of this cache are like `atone counts 7`, because its first queries
-        // were
-        // those for the row counters. The word is only a label in `pg_prepared_statements`. The number makes the name unique.
+        // were those for the row counters. The word is only a label in `pg_prepared_statements`. The number makes the name
+        // unique.
         let prepared = self.begin(own_name().replace(' ', " counts "));
         self.queries.insert(query, prepared.name.clone());
         prepared

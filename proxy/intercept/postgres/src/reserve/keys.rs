@@ -129,9 +129,8 @@ impl<'a> ExpectedKeys<'a> {
         let mut entries = Vec::with_capacity(plan.tables.len());
         for name in &plan.tables {
             // Unlike `table_named`, ask the server even in an implicit transaction. The statement is a write or locking read, and
-            // no procedure that must be able to commit. A failed lookup fails that transaction, but the statement would have
-            // failed
-            // on the same name.
+            // not a procedure that must be able to commit. A failed lookup fails that transaction, but the statement would have
+            // failed on the same name.
             let may_query = true;
             let mut entry = find_table(link, txn, name, may_query).await?;
             if let Some(found) = &entry

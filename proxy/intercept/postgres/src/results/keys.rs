@@ -149,8 +149,7 @@ fn decode_keys(
 }
 
 /// Whether a write may change the key of an existing row. It may assign a key column, or a trigger may do so. In a table without
-/// a
-/// key, all values of a row are its key, so any update changes it.
+/// a key, all values of a row are its key, so any update changes it.
 fn may_change_keys(write: &Write, entry: &Entry, table: &Table) -> bool {
     let is_key =
         |column: &String| table.key.parts.iter().any(|part| table.columns[part.column].name == *column);

@@ -48,8 +48,8 @@ pub(crate) async fn record_rows(
     // Excluded tables and XA branches need no images. Any other table must be restorable.
     if entry.is_unprotected(&resource.rules) {
         rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1, write));
-        // The branch gets no change, but a trigger of this table may have written a protected one.
-        // Only the counters can show that.
+        // The branch gets no change, but a trigger of this table may have written a protected one. Only the counters can show
+        // that.
         txn.writes.counters.rely();
         return Ok(());
     }

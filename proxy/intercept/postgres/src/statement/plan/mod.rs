@@ -373,8 +373,7 @@ impl Plan {
     }
 
     /// The statement's distinct names and keywords, separated by spaces. The catalog says which tables they lead to, so that
-    /// those
-    /// can be enlisted early. A table behind a word beyond `MAX_WORDS` is enlisted later, when the branch registers.
+    /// those can be enlisted early. A table behind a word beyond `MAX_WORDS` is enlisted later, when the branch registers.
     pub(crate) fn words(&self) -> &str {
         self.on_demand.words.get_or_init(|| {
             let all = stream(self.sql.as_bytes(), self.standard_strings()).map_while(Result::ok);
