@@ -9,9 +9,9 @@
 //! A row is *moved* if the branch has changed its key. The record then has two entries, one for the old key and one for the new
 //! key. A moved row is moved back by `UPDATE`, so that references by another key survive.
 //!
-//! Reverse SQL writes only changed columns and timestamps. The caller runs the steps. It postpones a step that a key constraint
-//! blocks until the others have run, and can split one with `apart` or `recreated`. Before it deletes or moves a row, it looks
-//! for the row's cascading children under lock.
+//! Reverse SQL writes only the changed columns, and timestamps, which MySQL's `ON UPDATE CURRENT_TIMESTAMP` would otherwise
+//! overwrite. The caller runs the steps. It postpones a step that a key constraint blocks until the others have run, and can
+//! split one with `apart` or `recreated`. Before it deletes or moves a row, it looks for the row's cascading children under lock.
 //!
 //! The record has an *entry* in `rows` for each key that the branch has written, with its after image. Its `changes` list each
 //! change in order, with the index of its entry and the image before it. `moved_to` is the entry of the new key.

@@ -12,7 +12,11 @@
 //! | policy | [`Met::Writers`] | [`Met::Undone`] | [`Unknown::Gap`] |
 //! |---|---|---|---|
 //! | `missed_rows` and `duplicates`, for writes and locking reads | Waits. | Runs again. | Runs again. |
-//! | `writer_wait`, for `read_committed` | Waits. | Reads again. | Reads again. |
+//! | `writer_wait`, for a plain read that before images can answer | Waits briefly, then uses them. | Uses them. | Uses them. |
+//! | `writer_wait`, for any other plain read | Waits. | Reads again. | Reads again. |
+//!
+//! `writer_wait` serves `read_committed`. Most reads can be answered from [before images](crate::before_images). They need none
+//! if the writers commit during the brief wait.
 //!
 //! The *view* is the proxy's copy of the global locks. A *window* is two moments on its clock between which the snapshot was
 //! taken. A *part* is one use of a table in the statement. A *suspect* is a listed branch with its undo record. A *split commit*

@@ -148,6 +148,7 @@ impl FenceSite {
                         break;
                     }
                 }
+                // The statement goes on. If the fence expires meanwhile, the next renewal that succeeds notices the gap.
                 Err(error) => {
                     let xid = holder.xid;
                     let resource = self.backend.name();
@@ -176,6 +177,7 @@ impl FenceSite {
         // from changing which rows exist. A fence for the table name `FENCE` covers the whole database.
         let full_fence = |table: &str| LockKey::fence(table, false);
         let existence_fence = |table: &str| LockKey::fence(table, true);
+        // The keys are shared, so that a renewal can take them while the old fence still holds them.
         let shared = match &self.reach {
             Reach::Tables(Tables { written, referred }) => {
                 let only_referred = referred.difference(written).map(|table| existence_fence(table));

@@ -4,6 +4,9 @@
 //!
 //! For example, a branch has set order 1 from `open` to `void`. That hides the order from `UPDATE … WHERE state = 'open'`.
 //!
+//! `meet_undecided` asks the opposite: whether the *after* image of an undecided row meets the condition, so that the statement
+//! would change that row. `row_wait` uses it to decide whether a large local write keeps new lock holders out of its tables.
+//!
 //! `TableUses` has a statement's tables with its conditions on them. The *searched* ones are those in which it chooses rows. The
 //! methods here put a `Question` about them to `examine`, whose answer `Met` lists the changed rows that the statement may depend
 //! on. A question has `parts` for the searched tables, and its `changes` say which kinds of change can affect the choice of rows.

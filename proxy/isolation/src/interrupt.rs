@@ -71,6 +71,8 @@ impl InterruptGate {
                 state.sent = true;
                 InterruptOutcome::Interrupted
             }
+            // An error usually means that nothing was sent, for example because there is no service connection or the privilege
+            // is missing. The cycle is dropped, so that a client's own cancel is not reported as a deadlock.
             Err(why) => {
                 state.cycle = None;
                 InterruptOutcome::Failed(why)
@@ -84,7 +86,9 @@ impl InterruptGate {
     }
 
     /// Closes the gate. Returns true if an interrupt was sent, or abandoned midway. It may then have arrived too late for the statement.
-    /// An attempt that ended with an error does not count.
+    ///
+    /// An attempt that ended with an error does not count, because it has usually sent nothing. The exception is a service
+    /// connection that breaks after sending, which this does not detect.
     pub async fn close(&self) -> bool {
         let mut state = self.state.lock().await;
         state.closed = true;

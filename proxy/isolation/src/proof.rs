@@ -1,7 +1,10 @@
-//! The two proofs that an undecided change cannot affect a statement. Without one, the statement waits for the change's decision.
+//! The two proofs that an undecided change cannot affect a statement.
 //!
 //! 1. **Columns.** The change is an update of columns that the statement does not mention.
 //! 2. **Values.** The statement's condition on that table is false for the row's images.
+//!
+//! Without a proof, a write or locking read waits for the change's decision. A plain read waits only briefly, and is then usually
+//! answered from [before images](crate::before_images).
 //!
 //! The proxy evaluates the condition itself, since an image on the server would lack its column's type, collation and time zone. So
 //! only the comparisons that it can repeat exactly count. Every other part of the condition may be true.

@@ -388,7 +388,8 @@ impl LockCheck<'_> {
         };
         let writers = BTreeSet::from_iter(rows.iter().map(|row| row.writer));
 
-        // Only the young writers are waited for, whose first branch is less than `read_wait` old.
+        // Only the young writers are waited for, whose first branch is less than `read_wait` old. With an old one, the read needs
+        // before images anyway. It still waits for the young ones, so that its next run sees their commits.
         let (young, old): (Vec<Xid>, Vec<Xid>) =
             writers.into_iter().partition(|writer| !wait_for(writer).is_zero());
         let Some(wait) = young.iter().map(wait_for).max() else { return Err(MissError::Undone) };

@@ -105,6 +105,7 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
 
 /// Forgets all prepared names before a statement that may call a procedure, because a procedure may PREPARE them anew. The
 /// exception is an EXECUTE for which the proxy knows the tables that it may write, so that `reach` is not `Everything`.
+/// Such a statement runs no PREPARE, because a procedure with dynamic SQL always has the reach `Everything`.
 pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
     if *reach == Reach::Everything || !plan.starts_with(&["EXECUTE"]) {
         link.statements.forget_names();

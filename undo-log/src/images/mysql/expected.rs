@@ -14,7 +14,8 @@
 //!
 //! 1. `given` returns the rows whose key values the run spells out.
 //! 2. `keys` turns each into lock keys. For a string it needs the collation weight from the server, which `image_query` asks for.
-//! 3. Unless `is_complete` says that those are all rows, `query` reads the keys of the rows that match.
+//! 3. Unless `is_complete` is true, `query` reads the keys of the rows that match. If there is no query, those rows are not
+//!    reserved, and only the checks after the statement find their global locks.
 //!
 //! An *image* is a value or row in the exact form in which the proxy captures it. `image_of` gives the SQL expressions for the
 //! image of a row. `splice` copies a part of the statement, with numbered markers in place of its `?`.
@@ -42,8 +43,10 @@ use atone_sql::{
 };
 use std::borrow::Cow;
 
-/// Where a statement has the values of its keys, and how to read the keys that it does not give. This holds for all of its
-/// runs. Its tables have only their key columns.
+/// Where a statement has the values of its keys, and how to read the keys that it does not give. This holds for all of its runs.
+///
+/// Every `Table` argument must be reduced to its key columns (`Table::keys_only`). The analysis stores column indexes, so each
+/// method must get the same definition as `of_write` or `of_read`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ExpectedRows {
     /// Whether the statement inserts, updates, deletes or only share-locks the rows. A read with FOR UPDATE counts as an update.
@@ -52,7 +55,7 @@ pub struct ExpectedRows {
     given: Vec<GivenColumns>,
     /// See `Self::selected`.
     selected: Option<GivenColumns>,
-    /// No query is needed or possible: it is an INSERT that lists its rows, or one whose SELECT gives no whole key.
+    /// Whether it is an INSERT that lists its rows, or one whose SELECT gives no whole key. See `Self::is_complete`.
     needs_no_query: bool,
     /// See `Self::query`.
     query: Option<RestrictedQuery>,
@@ -210,6 +213,8 @@ impl ExpectedRows {
         let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
         let query = match (keys, read.tables.first()) {
             (Some(keys), Some(table)) if locking.nested.is_none() => {
+                // A key query without a LIMIT of its own ends with `ALL_ROWS`, a LIMIT that overrides `sql_select_limit`. It is
+                // removed here, because the service account caps the result with that setting.
                 RestrictedQuery::of(keys.trim_end().trim_end_matches(ALL_ROWS), mode, table.builtins)
             }
             _ => None,
@@ -229,8 +234,14 @@ impl ExpectedRows {
         self.selected.as_ref().map(|columns| columns.spelled(table, &[]))
     }
 
-    /// Whether these given values name all rows that the run can match. That is so if WHERE gives the whole row key, or if the
-    /// statement has no query for its rows.
+    /// Whether the caller reserves only the `given` rows, and skips [`Self::query`]. It does not promise that those are all rows.
+    ///
+    /// | statement | result |
+    /// |---|---|
+    /// | Its WHERE clause gives the whole row key. | True. It can match no other row. |
+    /// | An INSERT that lists its rows | True, even if some keys are generated or its rows exceed `max_rows`. |
+    /// | An `INSERT … SELECT` that selects no whole key | True, although `given` is empty. Its rows cannot be named yet. |
+    /// | Any other | False, even if it has no query, as an UPDATE with a WITH clause has none. |
     pub fn is_complete(&self, table: &Table, given: &[GivenRow<'_>]) -> bool {
         self.needs_no_query || given.iter().any(|row| row.role == Role::Matched && row.has(&table.key))
     }
@@ -290,8 +301,13 @@ impl ExpectedRows {
             }
         }
 
-        // Only new values can begin to reference a parent. Its key is built in both encodings, each time from the same weights: as
-        // the value of a foreign key, and as the parent's own row key.
+        // Only new values can begin to reference a parent. Its key is built in two encodings from the same weights, because two
+        // different global locks matter:
+        //
+        // * `parents` has it as the value of a foreign key. That conflicts with an undecided insert or delete of the referenced
+        //   value.
+        // * `parent_rows` has it as the parent's own row key. That conflicts with an undecided update of the parent's other
+        //   columns. InnoDB share-locks the parent row until the local commit, which would hold up the undo of that update.
         let parent_keys = |usage: Compared| {
             let mut keys = Vec::new();
             if given.role == Role::Stored {

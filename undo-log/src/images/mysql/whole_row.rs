@@ -66,7 +66,8 @@ pub fn rows_condition<'r>(
 pub struct Scope(BTreeMap<usize, BTreeSet<Option<String>>>);
 
 impl Scope {
-    /// Whether a scope can use this column.
+    /// Whether a scope can use this column. CHAR and TIMESTAMP are safe here, because the service account's session uses UTC and
+    /// does not pad CHAR values.
     pub fn can_use(table: &Table, column: usize) -> bool {
         let kind = &table.columns[column].kind;
         is_searchable(kind) || matches!(kind, ColumnKind::Char(_) | ColumnKind::Timestamp)

@@ -159,7 +159,8 @@ fn has_inexact_json(table: &Table, row: &Captured) -> bool {
     values.any(|(column, value)| value.as_ref().is_some_and(|value| column.kind.needs_confirmation(value)))
 }
 
-/// Adds the differences to the branch, children first. `kept_rows` applies to the first table, which is the statement's own.
+/// Adds the differences to the branch. Children come first, so that the undo, which runs backwards, restores a deleted parent
+/// before its children. `kept_rows` applies to the first table, which is the statement's own.
 pub(crate) fn record_differences(
     resource: &Resource,
     branch: &mut Branch,

@@ -59,7 +59,7 @@ pub(crate) struct Ran {
 /// not all be found.
 pub(crate) type Compared = (Ran, Result<(), WriteError>);
 
-/// How one run of a write ended.
+/// How one run of a statement ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Attempt {
     /// The client has its reply.
@@ -67,7 +67,7 @@ pub(crate) enum Attempt {
     /// The client has the server's error for a duplicate key. That is told apart because InnoDB keeps a shared lock on the
     /// existing row, so the session keeps its reservation.
     Duplicate,
-    /// The write was rolled back, and must run again.
+    /// The statement must run again. If it has written, that was rolled back.
     Repeat,
 }
 

@@ -244,7 +244,8 @@ fn explains_count(
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others. `None` if it runs
 /// unchanged.
 ///
-/// A table without a key cannot be restricted.
+/// A write to a table without a key cannot be restricted. It runs unchanged, and passes only if the captured rows explain the
+/// server's count.
 fn restricted_statement(
     job: Job<'_>,
     targets: &[Target],

@@ -63,6 +63,7 @@ pub(crate) async fn relay_call(
     // A later write may need an XA transaction. The proxy would begin that with a rollback, which would lose the writes to the
     // excluded tables. So the transaction becomes an XA transaction now.
     if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
+        // A transaction with local writes could not have entered the global one.
         let has_local_writes = false;
         if let Err(stop) = start_xa(link, tx, has_local_writes).await {
             return link.stop(stop).await;

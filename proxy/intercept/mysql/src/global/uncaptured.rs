@@ -63,7 +63,8 @@ pub(crate) async fn run_uncaptured(
         return link.fail(&failure).await;
     }
 
-    // Make the local transaction an XA transaction.
+    // Make the local transaction an XA transaction. It has no local writes, since those keep a session from entering a global
+    // transaction.
     let has_local_writes = false;
     match start_xa(link, tx, has_local_writes).await {
         Ok(()) if link.server.xa().is_some() => {}
@@ -98,8 +99,8 @@ pub(crate) async fn run_uncaptured(
     describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
 
     // Earlier captured inserts of this branch may have no images yet. The statement may change those rows, so they are read
-    // first, in all tables (`None`). If some are not found, phase one checks their table. An error is reported as in an open
-    // transaction, also in autocommit.
+    // first, in all tables (`None`). If some are not found, phase one checks their table. In autocommit the branch is new and has
+    // no such inserts, so an error can only occur in an open transaction.
     if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
         tx.branch = Some(branch);
         return tx.report_server_error(link, error, false).await;

@@ -10,6 +10,15 @@
 //! A read that could find other rows a moment later is restricted to the keys of its key query. It uses their index, so
 //! that the server does not lock every row.
 //!
+//! Outside a global transaction, two kinds of such reads are not restricted. They run unchanged and are *checked by table*: they
+//! wait for all holders of global locks in their tables. In a global transaction both are restricted, because the global locks
+//! need their keys.
+//!
+//! | read | key query | what a restriction could do |
+//! |---|---|---|
+//! | It drifts, without SKIP LOCKED or LIMIT (`only_drifts`). | None. | List very many keys, and change the order of the rows. |
+//! | An unordered join with LIMIT (`is_left_to_the_server`) | Its result is dropped. | Give other rows than without the proxy. |
+//!
 //! The plan's `locking` describes the read. `single` means that it reads one table, `skips` that it has SKIP LOCKED, and `nested`
 //! that it is a derived table of a larger read. It `drifts` if its rows may depend on something that it does not lock: the time,
 //! a subquery or an unknown function.
@@ -196,7 +205,11 @@ impl Read<'_> {
     pub(crate) fn may_find_others(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
 
-        // A join that has found fewer rows than its LIMIT has found all that match, so the LIMIT has chosen nothing.
+        // A join that has found fewer rows than its LIMIT has found all that match, so the LIMIT has chosen nothing. That spares
+        // it the restriction, or the check by table.
+        //
+        // The same is true of a read of one table, but it would gain nothing, since it is never checked by table for its LIMIT.
+        // So it stays restricted, which also keeps a row that is inserted in between from failing the comparison of the counts.
         let all_fit = !locking.single
             && locking.nested.is_none()
             && self.row_limit().is_some_and(|limit| taken.count < limit);

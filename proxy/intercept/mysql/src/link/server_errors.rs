@@ -1,4 +1,4 @@
-//! Passes the server's error for a local write on to the client, as if the proxy had run no queries around it.
+//! Passes the server's error for a write or locking read on to the client, as if the proxy had run no queries around it.
 
 use super::{
     command::End,

@@ -66,6 +66,8 @@ pub(crate) async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Res
 
 /// Checks the writes so far, before a statement that may commit. If the check passes, the write set is cleared. If it fails, this
 /// function rolls the transaction back.
+///
+/// The cleared rows need no second check. While the session has their row locks, no global transaction can lock them.
 pub(crate) async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     let Check::Failed(failure) = check_writes(link, tx.writes.entries()).await? else {
         tx.writes.clear();
@@ -217,8 +219,8 @@ async fn known_keys(
     let mut queries = Vec::new();
     let mut lookups = Vec::new();
 
-    // Take the keys that are known, and build the queries for the others. `described` is `None` for a table without usable keys,
-    // which is skipped.
+    // Take the keys that are known, and build the queries for the others. `described` is `None` for a table without usable keys.
+    // That is skipped, because its rows never have global locks.
     for write_entry in entries {
         match write_entry {
             WriteEntry::Unknown(reach, trace) => unknown.push((reach.clone(), *trace)),

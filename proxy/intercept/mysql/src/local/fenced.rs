@@ -65,7 +65,7 @@ pub(crate) async fn run_fenced(
     // statement leaves uncommitted keeps its row lock, so no global transaction can lock that row.
     let relayed = tx.relay(link, command).await;
     // The statement may have committed, and begun another transaction. So the transaction gives up its reservations, which are
-    // its places in the queues for global locks. Rows that stay locked are still checked at the commit.
+    // its places in the queues for global locks. That is safe, because they only spare others a wait behind its row locks.
     tx.reservations.release();
     if !lift_fence(&mut link.server, relayed).await? {
         // The statement has failed. An error does not show whether a transaction is still open, which the proxy's next BEGIN

@@ -107,7 +107,7 @@ pub(crate) async fn lock_in_local(
             tx.fail_local(link, &failure).await?;
         }
         // The key query has failed, or the read is an unordered join with LIMIT, which may choose other rows than the key query
-        // did.
+        // did. Restricted to the key query's rows, it could return other rows than without the proxy.
         Ok(Locked::Rows(_)) | Err(LockFailure::Unreadable(_)) => {
             if autocommit {
                 link.roll_back().await?;

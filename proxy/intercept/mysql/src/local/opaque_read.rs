@@ -78,6 +78,8 @@ pub(crate) async fn lock_by_table(
 
 /// Runs a locking read of unknown rows in the client's transaction. Its reply is held until the current holders of global locks
 /// in its tables have finished.
+///
+/// Later holders do not matter: the read keeps its row locks, so they cannot have changed its rows.
 async fn read_and_await_holders(
     link: &mut Link,
     tx: &mut Transaction,

@@ -261,6 +261,8 @@ impl Look<'_> {
             let free: HashSet<_> = free.iter().map(|row| &row.key.bytes).collect();
             for row in tried.into_iter().filter(|row| !free.contains(&row.key.bytes)) {
                 let locks = found.entry(table.key_of(&row.row)).or_default();
+                // A row that refuses an exclusive lock may be only share-locked. If it has an exclusive lock, the last probe adds
+                // that key.
                 let keys = if finds == Trace::AnyLocks { &mut locks.shared } else { &mut locks.exclusive };
                 keys.insert(lock_key(name, &row.key));
             }

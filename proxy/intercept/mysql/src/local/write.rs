@@ -216,7 +216,8 @@ async fn finish_local(
             LockVerdict::Passed => {
                 link.diagnostics.statement_left(pending.known());
 
-                // The keys are checked, so an empty entry only records that the transaction has written.
+                // The keys are checked, and the row locks keep global transactions from locking them now. So an empty entry only
+                // records that the transaction has written.
                 tx.writes.add(vec![WriteEntry::Keys(Locks::default())]);
                 link.send_reply(&payload).await?;
             }

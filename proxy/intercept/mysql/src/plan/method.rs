@@ -32,8 +32,10 @@ pub(crate) struct RunPlan {
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub(crate) image: Option<String>,
     /// The image query as a prepared statement with the client's own parameters. `image` has a literal for each parameter, which
-    /// the server may compare in another way. This is set if `image` might therefore choose other rows than the write, and no
-    /// later check would show that.
+    /// the server may compare in another way. This is set in two cases:
+    ///
+    /// * `image` might choose other rows than the write, and no later check would show that.
+    /// * A value is known to compare differently, such as a short year or a time with a zone, so that the write would fail.
     pub(crate) prepared_image: Option<PreparedQuery>,
     /// How reliably the rows of the image query are those that the write will change.
     pub(crate) prediction: Prediction,

@@ -5,7 +5,7 @@
 //! definitions. It now runs again with its tables replaced, in a way that depends on its [`Snapshot`].
 //!
 //! For example, a branch has changed `n` from 50 to 49 in row 7 of `stock`. In `SELECT SUM(n) FROM stock`, the table is then
-//! replaced by a derived table with all rows but 7, and the literals of row 7's before image.
+//! replaced by a derived table that gives 50 for `n` in row 7.
 //!
 //! The set of undecided rows that the rewritten read replaces is a *guess*. The result is right only if the snapshot has exactly
 //! the changes that the guess expects. The guess is *confirmed* if its rows have stayed the same while the snapshot was taken. To

@@ -39,7 +39,8 @@ impl Session {
             let sql = self.link.sql_of(&query);
 
             // Each reply is held, so that its flags and sequence ids can be rewritten. A read's reply becomes an error if the
-            // memory budget has no room for it (`buffer_up_to`). Any other reply is held whatever its size.
+            // memory budget has no room for it (`buffer_up_to`). Any other reply is held whatever its size, because its statement
+            // may have committed already.
             if sql.as_ref().is_some_and(|sql| sql.plan.is_read()) {
                 self.link.client.buffer_up_to(usize::MAX);
             } else {

@@ -54,6 +54,7 @@ impl ChangeLog {
 
     /// Appends a statement. `None` stands for an unknown one, which may have chosen another schema.
     pub(crate) fn record(&mut self, text: Option<&[u8]>) {
+        // A COM_INIT_DB is recorded as its payload, which starts with the byte `INIT_DB`.
         self.may_have_moved |= text.is_none_or(|text| text.contains(&INIT_DB) || mentions(text, b"USE"));
         self.history = joined(self.history.take(), text);
     }

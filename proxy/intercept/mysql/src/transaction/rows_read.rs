@@ -227,6 +227,7 @@ async fn add_searches_of_table(
                 continue;
             }
         };
+        // A table that cannot be captured has no undecided rows.
         let Ok(definition) = &entry.table else { continue };
         let Some(restriction) = search.on(definition) else { continue };
 

@@ -37,7 +37,8 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
     let mut waited = ReadVerdict::Stands;
 
     // `Undone` reports an undo since the mark, and the check has then not waited for any of the writers. So it is made once more,
-    // from the new mark. `RowLocks::None` says that the write holds no row locks yet.
+    // from the new mark. After a second undo the write runs anyway, and `check_sources` decides. `RowLocks::None` says that the
+    // write holds no row locks yet.
     for _ in 0..2 {
         match rows.await_writers(link, xid, Window::since(since), RowLocks::None, link.lock_wait()).await? {
             ReadVerdict::Undone(mark) => since = mark,
