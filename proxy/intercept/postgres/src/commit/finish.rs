@@ -65,8 +65,9 @@ pub(crate) async fn finish(
     match commit {
         Some(frame) => pipeline.pass_with(frame, Expected::Execute, commit_action(link)),
         None => {
-            // PostgreSQL 18 treats a Sync after a simple Query differently from one after an Execute. If the client's last
-            // message was a Query, an empty Query follows the proxy's own statements, so that the Sync still comes after a Query.
+            // On PostgreSQL 18, a client's `Execute, Query, Sync` may commit nothing (see `probe_commit`). The proxy's own
+            // statements before the Sync would change that outcome. So if the client's last message was a Query, an empty Query
+            // follows them, and the Sync still comes after a Query.
             if link.batch.ends_in_query() {
                 pipeline.query_nothing();
             }

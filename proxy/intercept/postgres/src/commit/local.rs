@@ -119,7 +119,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
         after = find_rows_or_await_tables(link, txn, branch, whole_tables, wait).await?;
     }
 
-    // Wait for the keys of the written rows.
+    // Wait for the keys of the written rows. A table that was found free need not be checked again. This transaction holds the
+    // row locks of its rows, and a branch registers a key only while it holds that row's lock.
     let mut wanted = LockRequest { locks: locks_of(branch, after.as_ref()), ..LockRequest::default() };
     wanted.locks.extend(&keys_from_statements);
     Ok(txn.lock_check(link).await_free(wanted, wait).await?)

@@ -297,6 +297,7 @@ async fn search_if_held(
         return Ok(None);
     }
     let mut after = AfterImages::default();
+    // The empty `Evidence` has no row counts that could confirm a guess at the rows, so the search scans the tables.
     match search_tables(link, &mut scratch, &mut after, Evidence::default(), txn.binding.is_bound()).await {
         Ok(()) => Ok(Some(locks_of(&scratch, Some(&after)))),
         Err(CommitError::Lost) => Err(End::Done.into()),

@@ -225,6 +225,9 @@ impl WriteSet {
     }
 
     /// An error or a partial rollback has freed row locks, so the reserved keys are no longer those of the branch.
+    ///
+    /// The keys in `named` are dropped too. That is safe, because their tables then stay uncaptured, and the commit checks them
+    /// as a whole.
     pub(crate) fn row_locks_freed(&mut self) {
         self.reserved = None;
         self.named = NamedWrites::default();

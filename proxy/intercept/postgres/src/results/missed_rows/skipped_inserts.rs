@@ -188,6 +188,7 @@ impl Check<'_> {
     async fn writers_since(&mut self, since: Moment) -> Finding {
         let undecided = &self.link.resource.undecided;
         let xid = self.txn.binding.xid();
+        // `Held` ends a wait as soon as a writer's rollback is decided. Its undo would fail the statement anyway.
         Finding::of_read(undecided, &self.table, &NoConstants, xid, Window::since(since), RowLocks::Held)
             .await
     }
