@@ -74,6 +74,7 @@ impl Tx {
                 ));
             }
             // A foreign key with a NULL references nothing.
+            // One on a generated column is skipped too, because the image lacks that column.
             if conditions.len() < columns.len() {
                 continue;
             }

@@ -149,6 +149,9 @@ impl Backend {
     }
 
     /// Records this cluster as the owner, and tries again after a race with another proxy. Only a conflict is an error.
+    ///
+    /// A write that fails or times out can be ignored, because `record_position` runs every few seconds. It claims the row again
+    /// if the row is missing or names another cluster.
     async fn claim_ownership(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
         for _ in 0..MAX_ATTEMPTS {
             let owner = match self.read_owner(now, wait).await? {

@@ -237,6 +237,7 @@ impl Backend {
             Settlement::Discard => self.delete_messages(&ids).await?,
             Settlement::Unknown => self.update_messages(UNKNOWN, WAITING, &ids).await?,
         };
+        // Signal the lanes whatever the outcome, because a waiting message has blocked the later messages of its lane.
         self.messaging.signal(rows.into_iter().map(|[id, target, key]| (target, Lane::of(&id, &key))));
         Ok(primary)
     }

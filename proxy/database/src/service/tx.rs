@@ -28,7 +28,8 @@ use atone_undo_log::{
 };
 use std::{collections::HashMap, sync::Arc};
 
-/// An open transaction on the primary, at READ COMMITTED unless it is read-only. Dropping it rolls back.
+/// An open transaction on the primary. Dropping it rolls back. It runs at READ COMMITTED, except that a read-only one on MySQL
+/// has a consistent snapshot at REPEATABLE READ.
 pub struct Tx {
     primary: Arc<str>,
     side: Open,
@@ -134,9 +135,11 @@ impl Tx {
         on!(&mut self.side, tx => tx.entry(schema, table).await)
     }
 
-    /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are omitted. None if a
-    /// key does not match its type. `keeps_keys` says that the undo changes no key of these rows. PostgreSQL then takes locks
-    /// that let others go on adding children to them.
+    /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are omitted. `None` if
+    /// the table cannot be captured, or if a key or a row no longer fits `entry`.
+    ///
+    /// `keeps_keys` says that the undo changes no key of these rows. PostgreSQL then takes locks that let others go on adding
+    /// children to them.
     pub async fn rows(
         &mut self,
         entry: &Entry,
