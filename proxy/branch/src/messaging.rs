@@ -191,6 +191,7 @@ pub(crate) async fn publish<S: ControlSession>(
     // A message of a global transaction counts as a write of its branch. Any other can be delivered after the local commit, so
     // unless it is delayed, the outbox task is woken then. A `Lane` is the messages of a target that must be delivered in order.
     if xid.is_some() {
+        // With autocommit the insert has already committed, so there is no open branch to mark.
         session.binding().open_branch.has_published = session.in_local_transaction();
         session.binding().write_log.published();
     } else if delay.is_zero() {

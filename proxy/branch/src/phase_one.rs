@@ -559,7 +559,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                 }
                 // A guard row is in place, or the branch has been undone. Either way its changes are not in the database.
                 Ok(Ok((Probe::Guarded | Probe::Undone, primary))) => {
-                    // The global transaction may have committed meanwhile, which deletes the undo record.
+                    // The global transaction may have committed meanwhile, which deletes the undo record. The leader commits it
+                    // only after every registered branch has committed locally, so this branch has then committed too.
                     match self.coordinator.status(xid).await {
                         Ok(Some((TxStatus::Committed, _))) => {
                             return Ok(CommitOutcome::CommittedWithoutReply);

@@ -150,7 +150,8 @@ impl WrittenRows {
                 }
                 // With a join or a subquery, the rows are unknown.
                 Some(_) => None,
-                // An INSERT gives one row set for each row of its VALUES list.
+                // An INSERT gives one row set for each row of its VALUES list. The rows are unknown for `INSERT ... SELECT`, and
+                // for an upsert that may update existing rows.
                 None => conditions.inserted_constants(),
             });
 
