@@ -140,6 +140,7 @@ impl Maintenance {
         } else if !self.postponed.contains(&work) {
             Assignment { queue: &self.other_tasks, gives_way: true }
         } else {
+            // An undo that is forgotten here only starts in the usual queue again, and may be postponed anew.
             if self.postponed.len() > MAX_POSTPONED {
                 self.postponed.clear();
             }

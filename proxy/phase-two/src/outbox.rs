@@ -148,6 +148,7 @@ async fn watch_waiting(backend: &Backend, coordinator: &Client) {
         for xid in log(backend, backend.awaited_xids().await).unwrap_or_default() {
             let status = match xid.parse() {
                 Ok(xid) => coordinator.status(xid).await,
+                // An application can insert any text as the xid. One that does not parse counts as unknown.
                 Err(_) => Ok(None),
             };
 

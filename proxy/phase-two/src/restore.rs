@@ -97,6 +97,7 @@ pub(crate) async fn restore(
     order: &Order,
     Turn { queue, blockers }: &mut Turn,
 ) -> Result<(Restored, Arc<str>), BackendError> {
+    // Only the stepwise undo can apply an operator's remedy, or compare the rows with the digest of a preview.
     let is_plain_undo = order.remedy == Remedy::Undo && order.digest.is_none();
     let mut method = if is_plain_undo { Method::BatchedIfPossible } else { Method::Stepwise };
     loop {
@@ -203,6 +204,7 @@ async fn undo_without_commit(
         } else if method == Method::BatchedIfPossible
             && let Some(entries) = batched::entries(backend, &record).await
         {
+            // The batched undo marks the record itself, so step 4 is left out.
             let is_undone = batched::undo(tx, signer, record, &entries, backend.counters()).await?;
             return Ok(if is_undone { Attempted::Undone(None) } else { Attempted::NeedsSteps });
         }

@@ -234,6 +234,7 @@ impl Undo<'_> {
             }
 
             // Its DELETE must go unnoticed by foreign keys and triggers, and its INSERT must be able to store each value exactly.
+            // The only inexact values are some of MySQL's JSON values (`ColumnKind::is_exact`).
             let is_unreferenced = tables[table_index].referenced.is_empty() && entry.cascades.is_empty();
             let escapes_foreign_keys = entry.suppressible_foreign_keys.is_some() || is_unreferenced;
             let mut values = step.to.iter().flat_map(|row| tables[table_index].columns.iter().zip(&row.0));

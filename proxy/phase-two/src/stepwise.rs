@@ -154,6 +154,7 @@ impl Undo<'_> {
             self.check_references(&record, &entries).await?;
             self.check_deferrable_keys(&record, &entries).await?;
         }
+        // The large objects that the branch has created are not rows of its tables, so no step has deleted them.
         self.tx.delete_large_objects(&record.large_objects).await?;
         Ok(resolution)
     }
