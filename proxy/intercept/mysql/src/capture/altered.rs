@@ -58,6 +58,7 @@ pub(crate) async fn recapture(
     for (at, entry) in current.into_iter().enumerate() {
         branch.redefine(at, entry);
     }
+    // The count of opened tables only serves to detect DDL, which the caller has found already.
     let counts_opened_tables = false;
     let after = read_after_images(server, branch, counts_opened_tables).await?;
     for image in incomplete {

@@ -85,12 +85,14 @@ impl Replies {
 /// Whether `capture_by_key` can capture the write. It runs the write before the proxy has seen the before image, so nothing in
 /// that image may be a reason to refuse the write. The conditions are:
 ///
-/// * The write is sent as text, names its row by key, keeps that key, is stable, and returns no rows.
+/// * The write is sent as text, names its row by key, keeps that key, and returns no rows.
+/// * It is stable. Otherwise the rest of its condition could be false in the image query, and true in the write.
 /// * It fits into one packet with two image queries.
 /// * The client does not use `session_track_transaction_info`, with which it would see the proxy's queries.
 /// * It is known that no temporary table hides the table.
 /// * The table has no JSON column, because some JSON values cannot be restored exactly.
-/// * The branch has room for one more row, and has used less than half of its limit in bytes.
+/// * The branch has room for one more row, and has used less than half of its limit in bytes. The row's size is not known in
+///   advance, so the other half is left for it.
 pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
     let plan = job.plan;
     let write = &job.plan.write;
@@ -212,6 +214,8 @@ pub(crate) async fn capture_locked_row(
     let plan = job.plan;
     let write = &job.plan.write;
     let Some(key) = &plan.named else { return Ok(Shortcut::NeedsSteps) };
+    // A change of the key needs the image query, which computes the new key. And if a temporary table hides the table, the write
+    // would not reach the row that the image shows.
     if plan.key_change.is_some() || !write.stable || !link.settings.is_real_table(&plan.entry.name) {
         return Ok(Shortcut::NeedsSteps);
     }

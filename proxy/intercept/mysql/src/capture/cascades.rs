@@ -96,7 +96,8 @@ pub(crate) async fn watch_with_children(
             first_queries(link, &[&child], begins, &[]).await?;
             let rows = lock_children(&mut link.server, &child, foreign_key, &values).await?;
 
-            // A cascade fires no trigger, but its undo does. So the child's triggers may forbid the write too.
+            // A cascade fires no trigger, but its undo does, because that restores the children with ordinary statements. So the
+            // child's triggers may forbid the write too.
             if !rows.is_empty()
                 && let Some(why) = link
                     .mysql

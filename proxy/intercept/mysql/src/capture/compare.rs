@@ -167,7 +167,8 @@ pub(crate) fn record_differences(
     differences: Vec<Difference>,
     kept_rows: KeptRows,
 ) -> Result<(), WriteError> {
-    // Fail if the branch would have too many rows. The 0 is the number of added bytes, which are not counted here.
+    // Fail if the branch would have too many rows. The 0 is the number of added bytes: `watch_with_children` has checked the size
+    // of the watched rows before the statement.
     refuse_too_large(resource, branch, differences.iter().map(Difference::len).sum(), 0)?;
     for (at, difference) in differences.into_iter().enumerate().rev() {
         difference.add_to(branch, if at == 0 { kept_rows } else { KeptRows::Irrelevant });

@@ -50,7 +50,8 @@ pub(crate) async fn capture_directly(
     let table_index = branch.table(&plan.entry);
     let table = table_of(&plan.entry)?;
     if plan.image.is_some() {
-        // This write may change rows that were inserted earlier, of which the branch has only the keys. So those are read first.
+        // This write may change rows that were inserted earlier, of which the branch has only the keys. Once it has deleted or
+        // moved such a row, that key would find nothing. So those rows are read first.
         images::read_inserts(&mut link.server, branch, Some(table_index)).await?;
     }
 

@@ -233,6 +233,9 @@ pub(crate) async fn read_own(
 }
 
 /// The queries without `FOR UPDATE`, for an account that may not use it.
+///
+/// A plain read suffices, because a transaction sees its own writes in any snapshot. A query with SKIP LOCKED gets a shared lock
+/// instead, since it must still pass over the rows that other sessions are inserting.
 fn without_update_lock(queries: &[String]) -> Vec<String> {
     let plain = |query: &String| match query.strip_suffix(" FOR UPDATE SKIP LOCKED") {
         Some(query) => format!("{query} {SHARED_SKIPPING}"),

@@ -78,6 +78,7 @@ pub(crate) async fn capture_inserted(
     watch.table(&plan.entry);
     let baseline =
         if table.is_keyless() { Some(Baseline::read(link, &probes, whole_rows).await?) } else { None };
+    // With `Conflict::Keep` the INSERT changes no existing row, so it needs no before images.
     let hits = if !table.is_keyless() && write.conflict != Conflict::Keep {
         watch_conflicting_rows(link, branch, job, &probes, &mut watch).await?
     } else {

@@ -134,7 +134,8 @@ async fn outcome_of(
             link.state.server_replied(ok.status);
             Ok(KeyedOutcome::Committed(payload))
         }
-        // The usual case. The first result is that of BEGIN, if one was sent.
+        // The usual case. The first result is that of BEGIN, if one was sent. The error of a leading query is not lost: it stays
+        // among the results, and `write_entries` then counts the write's keys as unknown.
         (QueryResult::Ok(ok, payload), _) => {
             link.state.server_replied(ok.status);
             let queries = leading.split_off(usize::from(autocommit));

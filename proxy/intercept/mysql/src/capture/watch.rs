@@ -235,6 +235,8 @@ impl Difference {
     pub(crate) fn add_to(self, branch: &mut Branch, kept_rows: KeptRows) {
         let Self { entry, mut gone, changed, kept, new } = self;
         let table = branch.table(&entry);
+        // It is not recorded which columns differ, so any of them may belong to a foreign key. The flag makes phase one read the
+        // after images before it builds the lock keys.
         branch.may_change_references |= !changed.is_empty();
 
         // In a table that references itself, children were found after their parents, and must be inserted again after them. The

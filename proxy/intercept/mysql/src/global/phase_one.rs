@@ -137,8 +137,9 @@ impl Local for LocalTransaction<'_> {
             }
         }
 
-        // An XA transaction is prepared or committed before the client's own statement runs. On MySQL, XA PREPARE replaces a
-        // statement that only commits. `end_xa` ends with a semicolon, which must then go.
+        // The server refuses COMMIT in an XA transaction, so that is prepared or committed first. The client's own statement
+        // follows, because it may do more, as COMMIT AND CHAIN does. On MySQL, XA PREPARE replaces a statement that only commits.
+        // `end_xa` ends with a semicolon, which must then go.
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
         let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
         if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {

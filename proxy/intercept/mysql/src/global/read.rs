@@ -164,7 +164,8 @@ async fn return_rows(
     mut taken: LockedRows,
     autocommit: bool,
 ) -> Result<(), End> {
-    // A read-only transaction cannot insert an undo record, so it has no branch.
+    // A read-only transaction cannot insert an undo record, so it has no branch. Its rows have been checked, but get no global
+    // locks. Only their row locks protect them, until the local transaction ends.
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
     for (entry, row) in kept {
         let branch = tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));

@@ -120,7 +120,9 @@ pub(crate) async fn write_in_global(
         checked => checked,
     };
 
-    // A write that has turned out too large or otherwise unsuitable for capture runs again, in an XA branch.
+    // A write that has turned out too large or otherwise unsuitable for capture runs again, in an XA branch. In an open
+    // transaction a refused write has had no effect, so the branch goes on. An autocommit write may have run, as before
+    // `check_before_phase_one`, so it is rolled back first.
     if matches!(&result, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
         tx.branch = (!autocommit).then_some(branch);
         if autocommit {

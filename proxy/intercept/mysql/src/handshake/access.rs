@@ -106,6 +106,7 @@ impl AccountCheck<'_> {
     async fn objection(&self, login: &Login) -> Option<Reason> {
         let masking = self.masking;
         // The server would accept the proxy's operating system user or certificate as the proof of identity, without a password.
+        // An account that also has a password is admitted, because the client must still know that.
         let accepts_socket_user = masking.socket_user && login.by_socket;
         let accepts_certificate =
             masking.certificate && login.requires_certificate && login.password_hash.is_empty();

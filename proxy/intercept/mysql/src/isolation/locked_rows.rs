@@ -191,7 +191,8 @@ async fn restart_for(
 /// Whether a locking read has returned other rows than the proxy locked and checked.
 pub(crate) enum OtherRows {
     None,
-    /// The read has returned others, or the proxy cannot rule that out.
+    /// The read has returned others, or the proxy cannot rule that out. In a global transaction the read then fails, since those
+    /// rows would get no global locks. Outside one, its tables are checked as after a write of unknown rows.
     Possible,
     /// The query for the keys has failed, which may have ended the transaction.
     QueryFailed(ServerError),

@@ -83,8 +83,9 @@ fn can_tell_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings
 /// Whether a locking read returns only rows that it is known to lock. It then needs no check as a plain read. `sql` is the read
 /// under these settings.
 ///
-/// That is not known under LOCK TABLES, with `session_track_transaction_info`, with `sql_select_limit` or with a cursor. Nor does
-/// it hold if the read also uses tables that it does not lock (`reads_more`).
+/// That is not known under LOCK TABLES, with `session_track_transaction_info` or with a cursor, where the read gets no key query
+/// (`local::locking_read`). Nor is it assumed with `sql_select_limit`, or if the read also uses tables that it does not lock
+/// (`reads_more`). False is always safe: the read is then checked as a plain read too.
 pub(crate) fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
     !link.state.tables_locked()
         && !link.state.is_tracked()
@@ -105,7 +106,9 @@ pub(crate) async fn analyze_read<'a>(
 ) -> Result<Read<'a>, NoRead> {
     let command = &statement.command;
     let scope = if xid.is_some() { Scope::Global } else { Scope::Local };
-    // Outside a global transaction, a read that opens a cursor counts as unclear, so its tables are checked as a whole.
+    // Outside a global transaction, a read that opens a cursor counts as unclear, so its tables are checked as a whole. Its rows
+    // are fetched by later commands and cannot be counted, and a restricted read would open no cursor. A global transaction
+    // accepts that loss, because it needs the key of each row.
     let own = link.sql_under(&statement.sql, settings);
     let is_local_cursor = scope == Scope::Local && command.opens_cursor();
     if !can_tell_locks(link, command, &own, settings) || is_local_cursor {
@@ -195,6 +198,10 @@ impl Read<'_> {
 
     /// Whether the read is an unordered join with LIMIT, so that the server is free to choose its rows. The rows that the key
     /// query has `taken` then do not tell which the read will return.
+    ///
+    /// Restricting it to those rows would give a valid result, but another one than without the proxy. So outside a global
+    /// transaction it runs unchanged, and is checked by table. A read of one table (`single`) is restricted even without ORDER
+    /// BY, as is any read in a global transaction. The manual allows that difference (`docs/contributing/relay-rules.md`).
     pub(crate) fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
         !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)

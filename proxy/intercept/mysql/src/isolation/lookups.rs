@@ -122,7 +122,8 @@ impl Lookups {
         let mut lookups = Self::default();
         for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
             let is_listed = match images {
-                // A branch without a record has not released its row locks yet, or has finished. Either way, it adds no rows.
+                // A branch without a record either still has its row locks, so that the session cannot have touched its rows, or
+                // has finished and needs no undo. Either way, it adds no rows.
                 Images::Absent | Images::NeverCommitted | Images::Undone(_) => true,
                 Images::Known(record) => {
                     lookups.add_branch(mysql, branch, &record, is_written).await.is_some()

@@ -415,6 +415,9 @@ impl Link {
 
     /// The predicted settings. `None` if the settings are known, or must be queried first: there is no prediction, or the session
     /// is tracked or under LOCK TABLES.
+    ///
+    /// A prediction must be confirmed by a query that is sent with the statement, and a tracked client would notice that query.
+    /// Under LOCK TABLES the lock check comes before the statement, so nothing would correct a wrong prediction.
     pub(crate) fn predicted_settings(&self) -> Option<Arc<Settings>> {
         if self.state.is_tracked() || self.state.tables_locked() {
             return None;
@@ -464,7 +467,8 @@ impl Link {
     }
 
     /// The isolation level of the next statement, as far as it matters to writes. It is `Unknown` if the transaction may have a
-    /// level of its own.
+    /// level of its own. That is safe at any level, and costs only locks: the image query of an UPDATE then locks the rows of its
+    /// subqueries, which READ COMMITTED would not need.
     pub(crate) async fn isolation_level(&mut self, settings: &Arc<Settings>) -> io::Result<IsolationLevel> {
         match self.settings.isolation.is_overridden() {
             true => Ok(IsolationLevel::Unknown),

@@ -180,6 +180,7 @@ async fn keys_to_check(
     let Keys { mut locks, mut unknown } = known_keys(&mut link.server, entries, diagnostics).await?;
     if locks.len() > CHECK_LIMIT {
         let tables = std::mem::take(&mut locks).tables().into_iter().map(str::to_owned).collect();
+        // The keys include those of rows that an UPDATE has matched and left unchanged, which only their row locks show.
         unknown.push((Reach::only(tables), Trace::ExclusiveLocks));
     }
     match unknown.is_empty() {
@@ -272,6 +273,7 @@ async fn known_keys(
         add_keys_of_lookup(&mut wanted, lookup, results.by_ref().take(lookup.query_count))?;
     }
     if !wanted.tables.is_empty() {
+        // Only the keys of new rows and new values are missing, and those are changes. The old keys are in `wanted.locks`.
         unknown.push((Reach::Tables(wanted.tables), Trace::Changes));
     }
     Ok(Keys { locks: wanted.locks, unknown })

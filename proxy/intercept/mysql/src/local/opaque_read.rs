@@ -50,8 +50,8 @@ pub(crate) async fn lock_by_table(
 ) -> Result<Attempt, End> {
     let command = &statement.command;
 
-    // Two cases go to `run_unparsed`: a read under LOCK TABLES, and one with SKIP LOCKED, which must skip the holders' rows and
-    // not wait for them.
+    // Two cases go to `run_unparsed`. Under LOCK TABLES, a BEGIN of the proxy would release the table locks, so the read is
+    // checked before it runs. And a read with SKIP LOCKED must skip the holders' rows, and not wait for them.
     if link.state.tables_locked() {
         return run_unparsed(link, tx, statement, Treat::AsOpaque, rerun).await;
     }
@@ -193,12 +193,14 @@ async fn relay_buffered(
     // The read may have replaced the value of `FOUND_ROWS()` that the proxy has saved.
     link.note_counts(command, relayed.failed());
     if let Err(overflow) = held {
+        // `false` asks for a rollback. An autocommit read needs it too, because the proxy's transaction is still open.
         stop_checked(link, tx, ClientError::result_too_large(overflow, Some(SETTING)), false).await?;
     }
     Ok(held.ok().map(|frames| HeldReply { frames, relayed, end }))
 }
 
-/// Fails a statement whose buffered reply is dropped. Unless it was an `autocommit` one, its transaction is rolled back.
+/// Fails a statement whose buffered reply is dropped, and rolls its transaction back. `autocommit` says that the statement was a
+/// transaction of its own which has ended already, so that only the error is sent.
 pub(crate) async fn stop_checked(
     link: &mut Link,
     tx: &mut Transaction,

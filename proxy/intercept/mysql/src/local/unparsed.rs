@@ -62,7 +62,8 @@ const SQLSTATE: std::ops::Range<usize> = 4..9;
 /// The first byte of an OK payload, and that of an ERR payload.
 const OK: u8 = 0;
 const ERR: u8 = 0xff;
-/// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
+/// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT. The client has no rows to act on after one of
+/// these, so the statement's check can wait for the commit.
 const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
 
 /// How [`run_unparsed`] may treat a statement's text.
@@ -87,7 +88,7 @@ pub(crate) async fn run_unparsed(
     }
 
     // No check can come before a commit inside the statement, so it runs behind a fence, which keeps global transactions out of
-    // its tables.
+    // its tables. Under LOCK TABLES the table locks do that already (`run_under_table_locks`).
     if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
         return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
     }

@@ -45,16 +45,19 @@ pub(crate) async fn write_in_local(
 ) -> Result<Attempt, End> {
     let WriteInput { sql, settings, .. } = input;
 
-    // The check by table takes over if the proxy cannot be sure what the text means, if the write has SKIP LOCKED, or if the
-    // transaction is read-only.
+    // The check by table takes over in three cases:
+    //
+    // * The proxy cannot be sure what the text means, so it could read the wrong keys.
+    // * The write has SKIP LOCKED. Only `run_unparsed` makes it skip undecided rows too.
+    // * The transaction is read-only, so the locking query for the keys would fail.
     let is_readable =
         link.sql_under(&statement.sql, settings).is_readable() && link.reads_as(&statement.command, settings);
     if !is_readable || sql.plan.has_skip_locked() || link.state.read_only() {
         return Box::pin(run_unparsed(link, tx, statement, Treat::AsOneWrite, rerun)).await;
     }
 
-    // The proxy's own queries evaluate the keys (`key_queries`) and read the rows (`image`). A write with RETURNING is checked by
-    // table, and so is one whose queries would be too long.
+    // The proxy's own queries evaluate the keys (`key_queries`) and read the rows (`image`). A write whose queries would be too
+    // long is checked by table. So is one with RETURNING, because `capture_keys` expects an OK packet and relays no rows.
     let fits = |query: &String| query.len() + PACKET_MARGIN <= settings.max_allowed_packet;
     let needs_no_check = match input.plan(link, Scope::Local).await {
         Ok(mut plan) if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) => {
@@ -197,7 +200,8 @@ async fn finish_local(
         }
     }
 
-    // Within a transaction, a write that cannot run again is checked only at the commit.
+    // Within a transaction, a write that cannot run again is checked only at the commit. An earlier check could not cure a
+    // conflict, and one check there serves all such writes.
     if !job.autocommit && !rerun.is_possible() {
         link.state.server_replied(ok.status);
         link.diagnostics.statement_left(diagnostics);

@@ -208,12 +208,14 @@ impl Planner<'_> {
             return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
         }
         // The catalog's `writers` are the stored functions, and the views that call one or lock rows. In a global transaction, a
-        // possible call of a stored routine needs a fresh lookup of those. For views the cache is enough.
+        // possible call of a stored routine needs a fresh lookup of those, since no undo would cover the writes of a function
+        // that the cache lacks. For views the cache is enough.
         let is_global = self.scope == Scope::Global;
         let may_call_routine = !names.called.is_empty() || !procedures.is_empty();
         let needs_fresh_lookup = is_global && may_call_routine;
         let schema = self.settings.lowercase_schema();
         let writers = self.catalog.writers(names, schema, needs_fresh_lookup).await?;
+        // The proxy cannot identify the rows that a view locks, so they would get no global locks.
         if is_global && let Some(view) = writers.locking(names, schema) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }

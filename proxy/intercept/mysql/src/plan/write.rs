@@ -201,6 +201,7 @@ impl<C: Catalog> Planner<'_, C> {
         }
         // A DATE parameter may carry a time. The server may ignore that time in the write, but would not in the image query,
         // where the parameter is a literal.
+        // An INSERT has no image query, and its values only count as unproven. A local write needs no images.
         if self.scope == Scope::Global && values.has_date_with_time() && plan.write()?.verb != Verb::Insert {
             return Err(Unsupported::new("a parameter of the type DATE that has a time").into());
         }

@@ -119,9 +119,9 @@ impl<'a> Expected<'a> {
 
     /// The keys of the rows that the statement's condition matches now. `None` if they cannot be read.
     ///
-    /// With `names_rows`, the condition gives a unique key, and only the `Latest` version of the rows is read. Otherwise both
-    /// versions are read. The statement would wait for the row lock of an uncommitted change, and either version may be the one
-    /// that lasts.
+    /// Usually both versions of the rows are read. The statement would wait for the row lock of an uncommitted change, and either
+    /// version may be the one that lasts. With `names_rows`, the condition gives a unique key, and the `Latest` version is
+    /// enough. The statement reserves that key itself, and a branch that takes the value away from a row locks the same key.
     pub(crate) async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
         let mut locks = Locks::default();
         let Reservation { tables, rows, query_names, .. } = self.reservation;

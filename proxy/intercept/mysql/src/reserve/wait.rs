@@ -81,6 +81,7 @@ impl From<Stopped> for WaitError {
 
 /// Whether the session may wait for keys now. It may not under LOCK TABLES, where no undo could finish. Nor may it outside a
 /// global transaction if the client uses `session_track_transaction_info`, which would show the proxy's queries.
+/// In a global transaction the capture sends queries anyway, and `link::tracking` hides them.
 pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
     let is_tracked = link.state.is_tracked() && tx.xid().is_none();
     tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
@@ -206,9 +207,10 @@ pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: Wait
     link.fail(&failure).await
 }
 
-/// Reserves keys between two attempts of an autocommit write. Returns whether it has got them.
+/// Reserves keys between two runs of a statement that has been rolled back. Returns whether it has got them.
 ///
-/// It gives up the failed attempt's reservations, and requests those keys again together with `locks`.
+/// It gives up the failed run's reservations, and requests those keys again together with `locks`. A request leaves out the keys
+/// that are reserved already, so it would otherwise not wait for a global lock on one of those.
 pub(crate) async fn await_keys(
     link: &mut Link,
     tx: &mut Transaction,

@@ -236,7 +236,8 @@ impl Session {
             return self.pass(read, reply).await;
         }
 
-        // Use before images if that is possible.
+        // Use before images if that is possible. They need a first run that has succeeded, because that has checked the account's
+        // privileges and has given the column definitions.
         let images = match read.no_images {
             _ if reply.has_begun => Err(NoImages("a change arrived after its first rows had been sent")),
             _ if reply.error().is_some() => Err(NoImages::FAILED),

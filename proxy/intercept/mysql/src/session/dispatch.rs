@@ -104,6 +104,7 @@ impl Session {
         if let Some(execution) = execution {
             self.link.end_execution(execution, command).await?;
         } else if command.code() == command::STMT_BULK_EXECUTE && self.tx.scope() == Scope::Local {
+            // The server has used up the long data of a bulk execution, as `end_execution` notes for a single one.
             self.link.statements.forget_long_data(&command.payload);
         }
         self.tx.binding.write_log.statement_ended();

@@ -146,6 +146,8 @@ pub(crate) async fn plan_check(
         {
             false
         }
+        // The rest reads no table, or executes an unknown id. The server rejects that id, unless its text was too large to keep.
+        // A global transaction refuses such a statement, and where local writes are checked it takes `Route::Oversized`.
         Body::Text | Body::Control(_) | Body::Missing | Body::Oversized => return Ok(None),
     };
 

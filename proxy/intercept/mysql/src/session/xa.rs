@@ -125,6 +125,7 @@ async fn start_or_end_xa(
 
     // `start_xa` does nothing without an xid, or if the transaction cannot become an XA transaction. A branch that has writes
     // commits through phase one, which ends its XA transaction. Only one without is committed here.
+    // An autocommit statement gets an XA transaction only once it turns out to need one, from `run_uncaptured`.
     if effect == XaEffect::UsesRows && !link.state.autocommits() {
         start_xa(link, tx, may_have_written).await
     } else if effect == XaEffect::Commits && tx.branch.as_ref().is_none_or(|branch| branch.is_empty()) {

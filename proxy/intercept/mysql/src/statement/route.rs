@@ -248,8 +248,10 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         // statement.
         Class::Unsupported(_) if plan.starts_with(&["CALL"]) && plan.ends_plainly() => Route::Call,
         _ if is_never_captured(state.mode, plan) => Route::Uncaptured,
+        // The server would run the write's old meaning, while the proxy might capture a table of the new default schema.
         Class::Write if state.stale => refuse(PREPARED_BEFORE),
-        // A read that was prepared under other settings is accepted if its tokens are the same in every mode.
+        // A read is not captured, so its tokens need only show that it is a read. One that was prepared under other settings is
+        // accepted if those are the same in every mode. `analyze_read` still refuses it if it locks rows.
         Class::Read | Class::Set | Class::Autocommit(_)
             if state.stale && !same_in_any_mode(statement.sql.text()) =>
         {
@@ -349,7 +351,8 @@ fn one_local_statement(plan: &Plan, state: RouteState<'_>) -> Route {
         Kind::Commits(how) => Route::CheckAndCommit(how),
         Kind::Inert => RELAY,
         Kind::Read => Route::Read(Effect::None),
-        // Under LOCK TABLES a write is not captured, but checked by table.
+        // Under LOCK TABLES a write is checked by table, before it runs. A check after it would need a BEGIN in autocommit, and
+        // that releases the table locks.
         Kind::Write if !state.tables_locked => Route::Write,
         Kind::Write | Kind::Unparsed => Route::Unparsed,
         Kind::Rollback => Route::Rollback,

@@ -110,7 +110,8 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE" if !has_inner_semicolon() => ddl(),
         // A trigger with a compound body and nothing after it.
         "CREATE" if ends_with_end(text, all) && defines_trigger() => ddl(),
-        // The semicolons are taken for those of a routine's body.
+        // The semicolons are taken for those of a routine's body. A real multi-statement such as `DROP TABLE a; UPDATE …` is not
+        // missed by that: `statement::route` splits it, or has it checked as `Unparsed` or fenced, without asking for this kind.
         "CREATE" | "ALTER" | "DROP" => Kind::Commits(Commits::Perhaps),
         // Several statements, or one that does not start with a word.
         _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
