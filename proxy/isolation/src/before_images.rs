@@ -362,7 +362,8 @@ impl CommittedRead<'_> {
             return Err(NoImages("more than 1000 undecided rows concern it"));
         }
 
-        // All changes of those rows count, also the ones that would be harmless alone.
+        // All changes of those rows count, also the ones that would be harmless alone. If a transaction has changed a row in two
+        // branches, only the first has the committed version as its before image.
         let mut guess = Guess { since: window.since, ..Guess::default() };
         for ConcernedRows { entry, keys } in concerned.values() {
             for versions in versions_of(entry, keys, &suspects)?.into_values() {

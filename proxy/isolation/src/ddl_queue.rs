@@ -169,7 +169,8 @@ impl QueuedDdl {
 pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
     let begun = Instant::now();
 
-    // Try without closing the tables first. If a global lock is in the way and time is left, queue like DDL.
+    // Try without closing the tables first, because the end of a closure makes all proxies read their catalogs again. If a global
+    // lock is in the way and time is left, queue like DDL.
     let refusal = match site.try_raise(wait).await {
         Ok(holder) => return Ok(site.keep_raised(holder, interrupt, Victim::Statement)),
         Err(refusal @ CallError::Refused(_)) if begun.elapsed() < wait => refusal,

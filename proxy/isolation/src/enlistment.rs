@@ -154,7 +154,8 @@ impl Enlistment {
 
     /// Enlists the tables that a statement may write through triggers and routines. `names` are the names in that statement, and
     /// `reach` finds the tables from them. It runs only if this has not been done for the same names lately. Nothing is enlisted
-    /// if it fails, or finds that any table may be written.
+    /// if it fails, or finds that any table may be written. That is safe, because the registration of the branch enlists the
+    /// tables that it has really written.
     pub async fn enlist_reach(
         &self,
         coordinator: &Client,

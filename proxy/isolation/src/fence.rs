@@ -81,6 +81,8 @@ impl FenceSite {
     /// Raises the fence, and lifts it again unless the global transactions with locks in its tables finish within `DRAIN`. `wait`
     /// limits the time that the fence itself may wait in the lock queue.
     pub(crate) async fn try_raise(&self, wait: Duration) -> Result<Holder, CallError> {
+        // The fence keeps only newcomers out. A transaction that has a lock in one of the tables may go on, so the tables are
+        // safe only once a check has found no such holder.
         let holder = self.take(wait).await?;
         let free = self.await_free(wait.min(DRAIN)).await;
         if free.is_err() {

@@ -82,7 +82,8 @@ impl LockRequest {
         self.locks.is_empty() && self.tables.is_empty() && !self.everything
     }
 
-    /// If there are more keys than the coordinator accepts, replaces them all by their whole tables.
+    /// If there are more keys than the coordinator accepts, replaces them all by their whole tables, which may only wait for
+    /// more. `LockCheck::await_free` avoids that by asking in parts, so this concerns the callers that send a request themselves.
     fn limit_keys(&mut self) {
         if self.locks.len() > CHECK_LIMIT {
             self.tables

@@ -169,7 +169,8 @@ impl MissCheck {
     pub fn has_found_all(&self, found: Option<u64>) -> bool {
         match &self.rows {
             Rows::Named(keys) => found.unwrap_or(0) >= keys.len() as u64,
-            // If no row matched and none was hidden, there is nothing to miss.
+            // If no row matched and none was hidden, there is nothing to miss. Otherwise a count proves nothing, because a row
+            // that has begun to match since the keys were read may have taken the place of a hidden one.
             Rows::Read(keys) => keys.is_empty(),
             Rows::Unknown => self.uses.is_empty(),
         }

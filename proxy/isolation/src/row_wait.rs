@@ -344,6 +344,7 @@ impl RowWait<'_> {
         if !has_waited {
             progress.restarts += 1;
         }
+        // Steady undos must not keep the statement here. If it goes on, the check after it decides.
         Ok(if progress.restarts > MAX_RESTARTS { Next::Proceed } else { Next::ChooseAgain })
     }
 

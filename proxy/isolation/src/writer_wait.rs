@@ -323,6 +323,8 @@ impl LockCheck<'_> {
                 }
                 Met::Writers(rows) if idle_waits < MAX_IDLE_WAITS => rows,
                 Met::Undone(_) if planted(Bug::ForgetUndoneReads) => return Ok(()),
+                // After a gap or too many idle waits, the view cannot show that the writers have committed. That counts as an
+                // undo, which at worst repeats the statement or fails it with a retryable error.
                 Met::Writers(_) | Met::Undone(_) | Met::Unknown(Unknown::Gap) => {
                     return Err(MissError::Undone);
                 }
@@ -356,6 +358,7 @@ impl LockCheck<'_> {
                 Purpose::Read(..) | Purpose::Holders => writers.contains(&row.writer),
             };
             finding.met = Box::pin(finding.ask(self.undecided, self.xid)).await.retain(is_suspect);
+            // `ask` gives one row for each branch, so this compares two numbers of branches.
             let is_idle = matches!(&finding.met, Met::Writers(rows) if rows.len() >= branches.len());
             idle_waits = if is_idle { idle_waits + 1 } else { 0 };
         }
