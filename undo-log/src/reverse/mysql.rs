@@ -119,6 +119,7 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
         )),
         // The rows exist and are locked, so the upsert only updates. It gives each literal its column's type, which CASE or a
         // join would not.
+        // An upsert also fires INSERT triggers, so phase two does not merge the updates of a table with triggers.
         Many::Update(rows, changed) => {
             let assigned =
                 (0..names.len()).filter(|at| changed.contains(at) || is_timed(&table.columns[*at]));

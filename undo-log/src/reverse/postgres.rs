@@ -36,6 +36,7 @@ pub(crate) fn statement<'r>(
             let one = copies.select("t.tableoid, t.ctid", table);
             format!("DELETE FROM {target} WHERE (tableoid, ctid) = ({one} LIMIT 1)")
         }
+        // A valid record has no such entry: without a key, an UPDATE is recorded as a deleted copy and an inserted one.
         (Some(_), Some(_)) if table.is_keyless() => {
             return Err("the undo record updates a row without a key".into());
         }

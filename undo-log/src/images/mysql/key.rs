@@ -229,7 +229,8 @@ pub enum KeyValue {
 }
 
 /// The literal that finds the row in which `value` was stored in a column of this kind. `column` is its name, for the error.
-/// Conversions that are not modelled are refused. A wrong guess would find too few rows, never wrong ones.
+/// Conversions that are not modelled are refused. If the server has rounded or cut the value, the literal may find no row, or an
+/// older one. `proof::names_stored_key` tells when that cannot happen. Otherwise the commit confirms that the row is new.
 pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<String, Unsupported> {
     use ColumnKind::{
         Binary, Char, Float, Geometry, Json, Labels, Name, Number, Ordinal, Postgres, Temporal, Text,

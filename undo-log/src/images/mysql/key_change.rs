@@ -44,6 +44,7 @@ pub type Computed = Vec<Option<Datum>>;
 
 impl KeyChange {
     /// Whether this row's key is certainly unchanged. That needs a `plain` assignment, whose predicted values equal the old ones.
+    /// For any other assignment, the statement may store another value than the predicted one.
     pub fn keeps(&self, table: &Table, row: &Row, computed: &Computed) -> bool {
         self.plain
             && self.predicted_values(table, row, computed).is_some_and(|new| new == table.key_values(row))

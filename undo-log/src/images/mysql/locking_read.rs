@@ -79,6 +79,7 @@ impl LockingRead<'_> {
         let list: Vec<String> = list.map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
         // If the read around a derived table locks further tables, the query keeps the whole statement, without the outer ORDER
         // BY. It has the form `SELECT <all keys> FROM (SELECT <own columns>, <inner keys> FROM …) a …`.
+        // `passed` does not apply here, because a read with SKIP LOCKED is never analysed as `nested`.
         if let Some(nested) = self.locking.nested.as_ref().filter(|nested| nested.tables < self.tables.len())
         {
             // The derived table passes its keys out as extra columns.
@@ -173,6 +174,7 @@ impl LockingRead<'_> {
 
         // Keep the order. If the keys suffice, they have replaced the LIMIT too. `ALL_ROWS` then takes its place, since the
         // client's LIMIT would have overridden `sql_select_limit`.
+        // That setting limits only the outermost SELECT, so a derived table needs no replacement.
         let mut clauses = Vec::from_iter(locking.order.clone().map(|order| self.part(order)));
         if let Some(limit) = &locking.limit {
             if !keys_suffice {

@@ -152,6 +152,7 @@ pub fn on_captured_rows(
     let keys =
         captured.iter().map(|c| literals(table, &table.key_values(&c.row))).collect::<Option<Vec<_>>>()?;
     let _ = write!(text, " WHERE {}", condition(table, &keys));
+    // The order of the writes still matters. `SET id = id + 1 ORDER BY id DESC` would otherwise fail on a duplicate key.
     if let Some(order) = write.order.clone() {
         text.push(' ');
         text.push_str(&splice(sql, order, write, params));
@@ -176,6 +177,8 @@ pub fn image_of_rows(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> 
 /// Like [`image_of_rows`], for the service account and without locking.
 pub fn image_without_lock(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     let queries = image_of_inserts(table, &literals_of_keys(table, keys)?);
+    // The LIMIT is removed too, so that a caller can append its own. `ALL_ROWS` only overrides a client's `sql_select_limit`, and
+    // the service account's sessions have no such limit.
     let end = format!(" {ALL_ROWS} FOR UPDATE");
     Some(queries.into_iter().map(|q| q.trim_end_matches(&end).to_owned()).collect())
 }

@@ -205,6 +205,7 @@ pub fn lockable<'r>(table: &Table, key: &Key, rows: &'r [Captured], exclusive: b
 pub fn ownership_tests(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     // On MariaDB, either of these two settings would turn the test into a rollback of the transaction. The first is switched off
     // for the query. With the second on, the condition is false, so the query locks no row.
+    // The test then succeeds, so the caller treats the row as the session's own, and checks it for a global lock.
     const NO_SNAPSHOT: &str = "/*M!110402 SET STATEMENT innodb_snapshot_isolation = OFF FOR */";
     const NO_ROLLBACK: &str = "/*M! NOT @@innodb_rollback_on_timeout AND */";
     let from = format!("SELECT 1 FROM {} FORCE INDEX ({})", name_of(table), identifier(&table.key.name));

@@ -107,7 +107,10 @@ impl SkippingInsert {
     ///   snapshot may then be too old to show a change.
     ///
     /// `given` has this statement's values for the markers of its template. The result is the query's text, with the client's
-    /// parameters that it uses. It is `None` if the statement does not give the values of a key on which it may conflict.
+    /// parameters that it uses. It is `None` if the statement gives the values of none of the keys on which it may conflict.
+    ///
+    /// A key whose values are not given is not tested. A row that conflicts only on such a key gets the NULL, and the caller then
+    /// checks the whole table instead.
     pub fn conflict_query(
         &self,
         rows: &ProposedRows,

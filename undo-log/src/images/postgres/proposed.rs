@@ -241,6 +241,7 @@ impl ProposedRows {
     pub fn key_query(&self, keys: &TableKeys<'_>, given: Values<'_>) -> Option<KeyQuery> {
         let mut params = Vec::new();
         let mut columns = keys.columns();
+        // `v` must have each column that `key_parts` selects below. For a table without a key, those are all of its columns.
         columns.extend(keys.layout.key_columns(keys.table));
         let Relation { sql: rows, known } = self.relation(keys, &columns, given, &mut params)?;
 

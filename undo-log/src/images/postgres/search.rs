@@ -59,6 +59,8 @@ pub fn is_own_row(newest: u64) -> String {
 /// A condition: the array of transaction ids in `$1` has the current transaction, or one of its subtransactions. An id counts if
 /// it is in progress and no other session holds its lock. So the condition also holds, wrongly, for a released subtransaction of
 /// another open transaction, whose id has no lock. `newest` is as for [`is_own_row`].
+///
+/// That mistake is safe: if the condition holds, the callers refuse the write or the commit.
 pub fn has_own_transaction(newest: u64) -> String {
     format!(
         "EXISTS (SELECT FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.xid[]) t (xmin) WHERE CASE WHEN t.xmin IN \
