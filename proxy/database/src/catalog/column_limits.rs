@@ -230,7 +230,8 @@ impl ColumnLimits {
             Range::Integers(least, most) => (least..=most).contains(&(magnitude.copysign(number) as i128)),
             Range::Decimal(digits) => magnitude < 10_f64.powf(digits.into()),
             Range::Rounded { digits, scale, .. } => magnitude < 10_f64.powi(digits - scale),
-            // Beside a DECIMAL column, a number gets that column's decimals. The string holds those too, since it holds the column.
+            // In a choice such as `IFNULL(NEW.price, 0)`, the number gets the DECIMAL column's decimals, as in `0.00`. That
+            // longer text fits too, because the caller also checks that this column holds the values of `price`.
             Range::Length(_) => self.holds_string(&number.to_string()),
             Range::Scalar => ["float", "double"].iter().any(|name| self.full_type.starts_with(name)),
             Range::Other => self.full_type.starts_with("bit(") && [0.0, 1.0].contains(&number),

@@ -202,6 +202,7 @@ impl<'a> Expressions<'a> {
 
     /// Whether an expression certainly gives the same result in every session. That is so if it only compares values (`LOGIC`).
     /// It may also use `+`, `*` and the functions of `PURE`, if no setting affects the types of its `inputs`.
+    /// A subtraction depends on `NO_UNSIGNED_SUBTRACTION`, and a division on `div_precision_increment`.
     fn is_pure(&self, tokens: &[Token], inputs: &[&Column]) -> bool {
         // `PAD_CHAR_TO_FULL_LENGTH` changes a CHAR, and `TIME_TRUNCATE_FRACTIONAL` a time that is converted.
         let is_stable = |column: &&Column| {

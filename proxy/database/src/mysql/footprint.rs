@@ -144,7 +144,7 @@ impl Footprint {
     }
 
     /// The views, routines and tables with triggers that these names may reach. `None` if a body is unreadable or has dynamic
-    /// SQL.
+    /// SQL. Foreign keys are not followed, because a cascade fires no trigger.
     fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<ObjectName>> {
         let mut seen = BTreeSet::new();
         let mut to_visit = self.objects_named(names, schema)?;
@@ -220,6 +220,7 @@ fn possible_schemas<'n>(names: &'n Names, default: Option<&'n str>) -> BTreeSet<
 }
 
 /// Whether a text has dynamic SQL, uses the schema `sys`, or drops a schema.
+/// The graph does not have the routines of `sys`, and its `execute_prepared_stmt` runs arbitrary SQL.
 fn may_reach_unnamed_objects(names: &Names) -> bool {
     names.all.iter().any(|word| DYNAMIC.contains(&word.as_str()))
         || names.qualifiers.iter().any(|qualifier| qualifier == "sys")

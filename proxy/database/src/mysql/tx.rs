@@ -120,6 +120,9 @@ impl Tx {
 
     /// Starts the transaction, and inserts a guard row unless the branch has an undo record. A guard row keeps the branch from
     /// ever committing. Locks the row that is there afterwards, and returns its status.
+    ///
+    /// The guard has the key of the record's first part. So the INSERT waits for a local commit that is under way, and a later
+    /// one fails on the duplicate key.
     pub(crate) async fn place_guard(
         &mut self,
         xid: Xid,
@@ -159,7 +162,8 @@ impl Tx {
         self.batch(&self.marking_undone(xid, branch)).await.map(drop)
     }
 
-    /// The statements that mark a record as undone. Only a record with one part keeps its bytes.
+    /// The statements that mark a record as undone. It keeps its bytes, for the snapshots that still show its change. A record
+    /// with several parts does not: only its first part stays, which is of no use alone.
     pub(super) fn marking_undone(&self, xid: Xid, branch: BranchId) -> Vec<String> {
         let parts = format!("xid = '{xid}' AND branch_id = {} AND part", branch.as_u64());
         let mark = format!(
@@ -245,7 +249,8 @@ impl Tx {
     }
 
     /// Locks rows for a hold. The locks are shared unless `exclusive` is set, so that the holds of several sessions can overlap.
-    /// An exclusive hold skips a row that another hold has, although that one may be about to release it.
+    /// A hold uses SKIP LOCKED. So an exclusive one does not get a row that another hold has, and that row is free again as soon
+    /// as the other hold ends.
     ///
     /// Returns each query that took shared locks, with its number of rows. The hold repeats those queries to notice a session
     /// that waits for one of the rows.
@@ -298,6 +303,9 @@ impl Tx {
     }
 
     /// A parent table that lacks the row which this row references. Parents that exist are locked.
+    ///
+    /// This replaces the server's check after the undo has turned that off. Without `suppressible_foreign_keys` it never does, so
+    /// nothing is left to check.
     pub(crate) async fn missing_parent(
         &mut self,
         entry: &Entry,

@@ -181,6 +181,8 @@ impl MySql {
 
     /// Deletes the undo records of committed branches. Returns the identity of the server. `writability` says whether the caller
     /// has just seen that the server is writable, which saves another check.
+    ///
+    /// Guard rows and undone records must stay for longer, and are left to `sweep`.
     pub(crate) async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
