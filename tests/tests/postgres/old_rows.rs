@@ -1,7 +1,8 @@
 //! Before images that the server would not accept again. They are restored, or the write is refused.
 
 use crate::case::{Mode, check_modes, error_of, schema};
-use atone_tests::servers::Kind;
+use atone_tests::servers::{Database, Kind, Proxy, atone::Section, database::SERVICE};
+use atone_tests::session::Session;
 
 const MODES: [Mode; 2] = [Mode::Autocommit, Mode::PreparedLocal];
 
@@ -60,4 +61,41 @@ async fn swapped_values_that_cannot_be_null_are_restored() {
             SELECT u INTO a FROM seats WHERE id = one; SELECT u INTO b FROM seats WHERE id = two; UPDATE seats SET u = -1 WHERE id = one;
             UPDATE seats SET u = a WHERE id = two; UPDATE seats SET u = b WHERE id = one; RETURN 1; END$$";
     check_modes("old_rows_swap", tables, &["SELECT swap(1, 2)", "SELECT swap(2, 3)"], &MODES).await;
+}
+
+/// Without the right to turn foreign key checks off, the undo of a swap must retrace its steps. A branch that has lost them is
+/// refused.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_swap_beside_a_key_change_is_refused_or_undone() {
+    const SWAP: &str = "UPDATE seats SET u = -1 WHERE id = 1; UPDATE seats SET u = 1 WHERE id = 2; UPDATE seats SET u = 2 WHERE id = 1";
+    const MOVE: &str = "UPDATE seats SET id = 30 WHERE id = 3";
+    let kind = Kind::Pg18;
+    let database = Database::lease(kind).unwrap();
+    let mut admin = Session::open_as(SERVICE, kind, database.port(), "public").await.unwrap();
+    let accounts = "CREATE ROLE keeper LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_monitor, pg_signal_backend, app;
+        GRANT CREATE ON DATABASE shop TO keeper; CREATE SCHEMA shop AUTHORIZATION app";
+    admin.query(accounts).await.unwrap();
+    let mut direct = Session::open(kind, database.port(), "shop").await.unwrap();
+    let tables = "CREATE TABLE seats (id int PRIMARY KEY, u int NOT NULL UNIQUE); INSERT INTO seats VALUES (1, 1), (2, 2), (3, 3);
+        CREATE TABLE sits (id int PRIMARY KEY, seat int REFERENCES seats); INSERT INTO sits VALUES (1, 1), (2, 2)";
+    direct.query(tables).await.unwrap();
+    let url = database.url().replace(SERVICE.0, "keeper");
+    let proxy = Proxy::serving(None, &[Section::new(kind.resource(), &url, "")]).unwrap();
+
+    for (writes, is_refused) in
+        [(&[SWAP][..], false), (&[MOVE], false), (&[SWAP, MOVE], true), (&[MOVE, SWAP], true)]
+    {
+        let mut app = Session::open(kind, proxy.port(kind), "shop").await.unwrap();
+        app.query("SELECT atone_begin()").await.unwrap();
+        app.query("BEGIN").await.unwrap();
+        for write in writes.iter().flat_map(|writes| writes.split(';')) {
+            app.query(write).await.unwrap();
+        }
+        let committed = app.query("COMMIT").await;
+        assert_eq!(app.query("SELECT atone_rollback()").await.unwrap(), [["rolled_back"]], "{writes:?}");
+        assert_eq!(committed.is_err(), is_refused, "{writes:?}: {committed:?}");
+        let rows = direct.query("SELECT id, u FROM seats ORDER BY id").await.unwrap();
+        assert_eq!(rows, [["1", "1"], ["2", "2"], ["3", "3"]], "{writes:?}");
+    }
 }

@@ -47,11 +47,11 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
 
     // In each table whose keys were updated (`moved`), `collapse` replaces the returned rows by their net changes. The table is
     // searched instead if it is unexplained, or if `collapse` lacks an old value.
-    for name in std::mem::take(&mut branch.specific.moved) {
-        if branch.specific.unexplained.contains_key(&name)
-            || !key_changes::collapse(branch, &name, &mut after)
+    let moved_tables = std::mem::take(&mut branch.specific.moved);
+    for name in &moved_tables {
+        if branch.specific.unexplained.contains_key(name) || !key_changes::collapse(branch, name, &mut after)
         {
-            branch.specific.uncaptured.insert(name);
+            branch.specific.uncaptured.insert(name.clone());
         }
     }
 
@@ -88,7 +88,7 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     // Check that the undo will succeed. The *environment* is the settings, such as the time zone, on which the tables' own
     // expressions depend. An index on such an expression must get the same values in the undo as in this session.
     read_environment(link, branch).await?;
-    check_restorable(backend, branch, &after).await?;
+    check_restorable(backend, branch, &after, &moved_tables).await?;
     if branch.session_dependent_table().is_some() {
         Box::pin(compare_index_values(link, backend, branch)).await?;
     }

@@ -27,10 +27,12 @@ use std::{
 const GRANT: &str = "run GRANT SET ON PARAMETER session_replication_role TO the service account";
 
 /// Marks the branch's orphans. Fails if its undo would be refused. `after` has the branch's rows as they are at the commit.
+/// `moved_tables` are the tables in which it has updated a key.
 pub(crate) async fn check_restorable(
     backend: &Postgres,
     branch: &mut Branch,
     after: &AfterImages,
+    moved_tables: &BTreeSet<String>,
 ) -> Result<(), CommitError> {
     let mut orphans = BTreeSet::new();
     for (at, entry) in branch.tables.iter().enumerate() {
@@ -75,11 +77,13 @@ pub(crate) async fn check_restorable(
         }
 
         // To undo a swap of unique values, one row is deleted for a moment. The foreign keys that reference it allow that only if
-        // their checks can be turned off. This concerns an `uncaptured` table, of which a search has found only the net changes.
-        // The steps by which the branch made the swap are lost there, so the undo cannot retrace them.
-        if entry.suppressible_foreign_keys.is_none()
+        // their checks can be turned off. The undo needs that only if it cannot retrace the steps of the swap. Those are
+        // lost in a table that was searched or whose keys were updated, because the branch keeps only its net changes.
+        let has_only_net_changes =
+            branch.specific.uncaptured.contains(&entry.name) || moved_tables.contains(&entry.name);
+        if has_only_net_changes
+            && entry.suppressible_foreign_keys.is_none()
             && swaps_unique_values(entry, &rows)
-            && branch.specific.uncaptured.contains(&entry.name)
         {
             return refused(format!(
                 "rows that other tables may reference swapped NOT NULL unique values; {GRANT}"
