@@ -74,8 +74,9 @@ pub(crate) async fn note(
             checks.push(MissedRows::SkippedInserts { mark, selected });
         }
     }
-    let Some(position) = link.pipeline.last_statement() else { return };
     for rows in hidden.map(Box::new).map(MissedRows::Hidden).chain(checks) {
+        // This scans the whole queue, so it is done only for a statement that has a check.
+        let Some(position) = link.pipeline.last_statement() else { return };
         txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
     }
 }
