@@ -112,6 +112,13 @@ impl State {
             self.writes.add(shape, self.exact_id);
         }
     }
+
+    /// The reverse of [`Self::add_running`].
+    fn remove_running(&mut self) {
+        if let Some(shape) = &self.writing {
+            self.writes.remove(shape, self.exact_id);
+        }
+    }
 }
 
 /// What a failed write is recorded with. `None`: the client has caused the error, or the coordinator resolves the branch.
@@ -396,7 +403,13 @@ impl WriteLog {
         let writes = {
             let mut state = self.state();
             state.is_rolled_back = true;
-            state.writes.shapes.iter().map(|write| self.failed_write(write, Cause::CommitFailed)).collect()
+            let lost = state.writes.shapes.iter().map(|write| self.failed_write(write, Cause::CommitFailed));
+            let lost = lost.collect();
+
+            // An autocommit write ends with `note_commit` even so, and must not count as its own repetition. If the proxy runs
+            // it again, `retrying` adds it back.
+            state.remove_running();
+            lost
         };
         let coordinator = self.resource.coordinator.clone();
         let (done, reported) = oneshot::channel();

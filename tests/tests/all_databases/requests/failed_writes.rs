@@ -79,6 +79,7 @@ pub(crate) async fn check(shop: &mut Shop) {
         reset(shop).await;
     }
     only_a_strict_transaction_is_concerned(shop).await;
+    a_failed_autocommit_write_is_not_its_own_repetition(shop).await;
     if shop.kind.is_postgres() {
         a_branch_whose_commit_fails_may_be_repeated(shop).await;
     }
@@ -125,6 +126,43 @@ async fn a_branch_whose_commit_fails_may_be_repeated(shop: &Shop) {
         }
         let committed = commit(&mut second).await;
         assert!(committed.contains(answer), "{committed}");
+        reset(shop).await;
+    }
+}
+
+/// The database refuses the undo record, so the commit fails after its branch is registered.
+async fn a_failed_autocommit_write_is_not_its_own_repetition(shop: &Shop) {
+    let (refuse, accept) = if shop.kind.is_postgres() {
+        (
+            "ALTER TABLE atone.undo_log ADD CONSTRAINT refuse CHECK (false) NOT VALID",
+            "ALTER TABLE atone.undo_log DROP CONSTRAINT refuse",
+        )
+    } else {
+        (
+            "CREATE TRIGGER atone.refuse BEFORE INSERT ON atone.undo_log FOR EACH ROW SIGNAL SQLSTATE '45000'",
+            "DROP TRIGGER atone.refuse",
+        )
+    };
+    let mut admin = shop.admin().await;
+    for (is_prepared, repeats) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut request = Tagged::holding(shop, INSERT).await;
+        let write = request.tagged(FREE);
+        admin.query(refuse).await.unwrap();
+        let has_failed = if is_prepared {
+            request.session.execute(&write).await.is_err()
+        } else {
+            request.session.query(&write).await.is_err()
+        };
+        admin.query(accept).await.unwrap();
+        assert!(has_failed, "{:?}", shop.kind);
+        if repeats {
+            request.run(FREE).await.unwrap();
+        }
+        let (answer, totals) =
+            if repeats { ("committed", "3 131") } else { ("(its local commit failed)", "2 30") };
+        let committed = commit(&mut request).await;
+        assert!(committed.contains(answer), "{:?}, prepared: {is_prepared}: {committed}", shop.kind);
+        assert_eq!(shop.totals().await, totals, "{:?}, prepared: {is_prepared}", shop.kind);
         reset(shop).await;
     }
 }
