@@ -1,6 +1,6 @@
 //! With tags and default settings, a session waits for a global lock as it would for a row lock.
 
-use crate::shop::Shop;
+use crate::shop::{Shop, run};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
@@ -481,5 +481,34 @@ async fn a_cascade_does_not_wait_for_a_later_lock_on_another_row() {
         let _holder = Tagged::holding(&shop, BUMP).await;
         local.run("COMMIT").await.unwrap();
         assert_eq!(shop.totals().await, "1 12", "{kind:?}");
+    }
+}
+
+/// The write has not run when the undo of its source happens, so that undo is no reason to fail it.
+#[tokio::test]
+async fn a_write_survives_an_undo_of_its_source_while_it_waits_for_its_row() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let tables = "CREATE TABLE prices (id int PRIMARY KEY, price int); INSERT INTO prices VALUES (1, 7)";
+        run(&mut shop.direct().await, tables).await;
+        let on_conflict =
+            if kind.is_postgres() { "ON CONFLICT (id) DO UPDATE SET" } else { "ON DUPLICATE KEY UPDATE" };
+        let upsert = format!("INSERT INTO t (id, v) SELECT id, price FROM prices {on_conflict} v = 7");
+        let update = "UPDATE t SET v = (SELECT max(price) FROM prices) WHERE id = 1";
+        for write in [&upsert, update] {
+            for script in [write.to_owned(), format!("BEGIN | {write} | COMMIT")] {
+                let mut holder = Tagged::holding(&shop, "UPDATE t SET v = 0 WHERE id = 1").await;
+                let mut writer = Tagged::open(&shop, false).await;
+                let change_source_and_roll_back = async {
+                    shop.proxy.coordinator_api().await_waiters(&holder.xid, 1).await;
+                    holder.run("UPDATE prices SET price = 99 WHERE id = 1").await.unwrap();
+                    holder.decide("rollback").await;
+                };
+                let (written, ()) = tokio::join!(writer.run(&script), change_source_and_roll_back);
+                assert!(written.is_ok(), "{kind:?} {script}: {written:?}");
+                assert_eq!(shop.totals().await, "2 27", "{kind:?} {script}");
+                run(&mut shop.direct().await, "UPDATE t SET v = 10 WHERE id = 1").await;
+            }
+        }
     }
 }

@@ -442,6 +442,43 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
     }
 }
 
+/// Above READ COMMITTED, the first message of a pipeline takes the snapshot, which still has the undecided row after its undo.
+#[tokio::test]
+async fn a_write_in_a_pipeline_stores_no_undone_value_from_its_snapshot() {
+    let one = |sql: &str| {
+        [message::parse("", sql, &[]), message::bind("", "", &[], &[]), message::execute("", 0)].concat()
+    };
+    let openings = [
+        one("SELECT 1"),
+        one("UPDATE other SET t_id = 7 WHERE id = 4"),
+        [message::parse("", "SELECT id FROM other", &[]), message(b'H', b"")].concat(),
+    ];
+    let writes = [
+        "UPDATE other SET t_id = (SELECT v FROM t WHERE id = 1) WHERE id = 1",
+        "UPDATE other SET t_id = total() - 50 WHERE id = 1",
+    ];
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_pipeline_snapshot", TABLES).await;
+        let mut direct = schema.raw(false).await.unwrap();
+        for level in ["read committed", "repeatable read", "serializable"] {
+            for (opening, write) in openings.iter().flat_map(|opening| writes.map(|write| (opening, write))) {
+                let mut raw = strict(&schema).await;
+                run(&mut raw, &format!("SET default_transaction_isolation = '{level}'")).await;
+                let (mut writer, xid) = writer(&schema, &WRITES[..1]).await;
+                raw.send(&[opening.clone(), one(write), message(b'S', b"")].concat()).await.unwrap();
+                schema.fixture.api().await_waiters(&xid, 1).await;
+                assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+                let answer = raw.until(b'Z').await.unwrap();
+                let stored = direct.one("SELECT t_id FROM other WHERE id = 1").await.unwrap();
+                let expected = if level == "read committed" { ("", "10") } else { ("40001", "1") };
+                let case = format!("{kind:?}, {level}, {write}: {}", line(&answer));
+                assert_eq!((error_in(&answer).0.as_str(), stored.as_str()), expected, "{case}");
+                run(&mut direct, "UPDATE other SET t_id = id").await;
+            }
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
     for kind in Kind::postgres_versions() {

@@ -205,7 +205,7 @@ impl CheckedRead {
         let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
         if kind == ReadCheckKind::Writers
             && (link.resource.undecided.stale_rows().has_any(reader)
-                || !seems_quiet(link, txn, statement, earliest_snapshot(link, txn, since)).await)
+                || !seems_quiet(link, txn, statement, earliest_snapshot(txn, since)).await)
         {
             uses = Box::pin(uses_of_query(link, txn, execution)).await?;
             if let Some(uses) = &uses
@@ -417,7 +417,7 @@ impl CheckedRead {
 
     /// The check by which the pipeline lets a long result pass in parts.
     async fn stream_check(&self, link: &Link, txn: &Transaction, execution: &Execution) -> StreamCheck {
-        let since = self.earliest_snapshot(link, txn);
+        let since = self.earliest_snapshot(txn);
         let statement = &execution.statement;
         let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
 
@@ -449,7 +449,7 @@ impl CheckedRead {
         let Some(execution) = self.writers_execution() else {
             return Ok(());
         };
-        let since = self.earliest_snapshot(link, txn);
+        let since = self.earliest_snapshot(txn);
         let statement = &execution.statement;
         if !may_depend_on_rows(Fault::read(error.body()).state.as_bytes())
             || was_quiet(link, txn, statement, since).await
@@ -480,10 +480,10 @@ impl CheckedRead {
     }
 
     /// The moment before the snapshot of its rows, at any isolation level.
-    fn earliest_snapshot(&self, link: &Link, txn: &Transaction) -> Moment {
+    fn earliest_snapshot(&self, txn: &Transaction) -> Moment {
         match &self.execution {
             Some(execution) if !execution.statement.starts_with(&["FETCH"]) => {
-                earliest_snapshot(link, txn, self.since)
+                earliest_snapshot(txn, self.since)
             }
             // A cursor took its snapshot at some earlier point of the block.
             Some(_) | None => txn.snapshot_mark,
@@ -495,7 +495,7 @@ impl CheckedRead {
         let Some(execution) = self.writers_execution() else {
             return false;
         };
-        let since = self.earliest_snapshot(link, txn);
+        let since = self.earliest_snapshot(txn);
         let statement = &execution.statement;
         let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
 
@@ -570,7 +570,7 @@ impl CheckedRead {
         has_ended: bool,
     ) -> Result<Checked, Stop> {
         // Discard the rows that were looked up if a name may mean another table.
-        let since = self.earliest_snapshot(link, txn);
+        let since = self.earliest_snapshot(txn);
         let statement = self.execution.as_ref().map(|execution| &execution.statement);
         let is_mistaken = |rows: &TableUses| {
             statement.is_none_or(|statement| may_be_mistaken(link, statement, rows, since))
@@ -582,6 +582,7 @@ impl CheckedRead {
         // has got a part of the reply (`has_begun`).
         let needs_open_transaction = || self.uses.is_none() || txn.reads.may_keep_snapshot();
         if has_ended && !held.has_begun && needs_open_transaction() {
+            txn.snapshot_begins(&link.resource);
             return Ok(Checked::Undone { mark: link.resource.undecided.mark(), can_repeat: true });
         }
 
@@ -783,6 +784,7 @@ impl CheckedRead {
             Place::Idle if !link.block.is_open() && !expects_counts(link, txn) => {
                 link.pipeline.sync();
                 send(link, txn).await?;
+                txn.snapshot_begins(&link.resource);
                 Ok(true)
             }
             Place::Block => renew_snapshot(link, txn).await,

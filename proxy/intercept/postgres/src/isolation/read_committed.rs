@@ -170,11 +170,10 @@ impl Reads {
 /// A moment that certainly precedes the snapshot of a statement that is sent after `now`. A `Moment` is a point in the history of
 /// the proxy's copy of the global locks.
 ///
-/// That is usually `now`. But if the session may use REPEATABLE READ or SERIALIZABLE, a statement that is not the first of its
-/// transaction may use the transaction's snapshot. `txn.snapshot_mark` precedes that one.
-pub(crate) fn earliest_snapshot(link: &Link, txn: &Transaction, now: Moment) -> Moment {
-    let is_first = !link.block.is_open() && link.batch.is_first();
-    if txn.reads.may_keep_snapshot() && !is_first { now.min(txn.snapshot_mark) } else { now }
+/// That is usually `now`. But if the session may use REPEATABLE READ or SERIALIZABLE, an earlier message of its transaction may
+/// have taken the snapshot, even the statement's own Parse. `txn.snapshot_mark` precedes that one.
+pub(crate) fn earliest_snapshot(txn: &Transaction, now: Moment) -> Moment {
+    if txn.reads.may_keep_snapshot() { now.min(txn.snapshot_mark) } else { now }
 }
 
 /// Whether each statement takes its own snapshot at this isolation level.

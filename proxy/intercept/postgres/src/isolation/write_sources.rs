@@ -83,7 +83,6 @@ pub(crate) async fn await_sources(
 
     // Wait for the rows that the statement writes first. That may take long, and an undo during that wait must precede the mark
     // below, or it could fail the statement. `limit: 0` means all rows.
-    let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
     Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
 
     // Then wait for the writers of the rows that it reads.
@@ -108,7 +107,7 @@ pub(crate) async fn await_sources(
 
     // Undos during the wait do no harm if the statement takes a new snapshot. With an older one, the later check must see them.
     let after_wait = link.resource.undecided.mark();
-    let takes_new_snapshot = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
+    let takes_new_snapshot = has_fresh_snapshot(link, txn, statement).await?;
     Ok(Some(Sources { since: if takes_new_snapshot { after_wait } else { since }, rows: Some(rows) }))
 }
 
@@ -146,7 +145,7 @@ async fn find_snapshot_start(
 
     // Assume the worst: that the statement uses its transaction's older snapshot.
     let now = link.resource.undecided.mark();
-    let mut since = earliest_snapshot(link, txn, now);
+    let mut since = earliest_snapshot(txn, now);
     let is_quiet = seems_quiet(link, txn, statement, since).await;
 
     // Query the settings only if that assumption has a cost, or if the session may have changed its level. Columns 0 to 2 are
@@ -197,17 +196,29 @@ async fn source_rows(
     Ok(rows)
 }
 
-/// Whether the next statement of a block takes a new snapshot. `renew_snapshot` brings that about if it can, by beginning the
-/// block again. Otherwise the block's isolation level decides.
-async fn has_fresh_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
-    if renew_snapshot(link, txn).await? {
-        return Ok(true);
+/// Whether the statement will take a new snapshot. Above READ COMMITTED, a transaction keeps the snapshot of its first message,
+/// whether it is a block or a batch without BEGIN. `renew_snapshot` asks for the level, and begins a block again if it can.
+async fn has_fresh_snapshot(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+) -> Result<bool, Stop> {
+    if !txn.reads.may_keep_snapshot() {
+        Ok(true)
+    } else if may_query_before(link, txn, statement) {
+        renew_snapshot(link, txn).await
+    } else {
+        // The level is unknown, and an earlier message of the batch may have taken the snapshot.
+        Ok(false)
     }
-    let settings = read_settings(link, txn, Place::Block, settings_query(link)).await?;
-    Ok(settings.first().and_then(|row| text_at(row, 2)).is_some_and(has_snapshot_per_statement))
 }
 
 impl Sources {
+    /// Whether [`await_sources`] has found the sources quiet, but they no longer are.
+    pub(crate) async fn have_changed(&self, link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+        self.rows.is_none() && !seems_quiet(link, txn, statement, self.since).await
+    }
+
     /// Fails the local transaction unless all that the statement has read is decided. The statement has run.
     pub(crate) async fn check(
         self,

@@ -31,6 +31,7 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
 
     // No transaction is open, so the statement takes a new snapshot.
     if place == Place::Idle {
+        txn.snapshot_begins(&link.resource);
         return Ok(true);
     }
 

@@ -17,8 +17,8 @@ use crate::{
     error,
     execute::{refuse_statement, run_command, run_watched, write_with_rules},
     isolation::{
-        CheckedRead, await_children, own_writes::note_self_contained_statement, pass_unenlisted,
-        refuse_stale_save,
+        CheckedRead, Sources, await_children, await_sources, own_writes::note_self_contained_statement,
+        pass_unenlisted, refuse_stale_save,
     },
     link::{End, Expected, MALFORMED, Stop},
     reserve::{Reserved, reserve},
@@ -49,8 +49,13 @@ impl Session {
         }
     }
 
-    /// Routes the statement, and hands it to one stage or sequence of stages. Returns the check that its result needs.
-    pub(super) async fn dispatch<'a>(&mut self, execution: &'a Execution) -> Result<Check<'a>, Stop> {
+    /// Routes the statement, and hands it to one stage or sequence of stages. Returns the check that its result needs. `sources`
+    /// is the result of `await_sources`, and is replaced if that wait must be repeated.
+    pub(super) async fn dispatch<'a>(
+        &mut self,
+        execution: &'a Execution,
+        sources: &mut Option<Sources>,
+    ) -> Result<Check<'a>, Stop> {
         let statement = &execution.statement;
 
         // `resumed` says that an earlier Execute has already run this portal with capture, so this one only asks for further
@@ -67,7 +72,18 @@ impl Session {
             // A local write on tables that no global transaction uses needs no check. It reads no other rows either.
             Route::Write if pass_unenlisted(link, txn, reads, execution) => return Ok(Check::None),
             Route::Write | Route::LockingRead(_) | Route::Unchanged(_) => {
-                reserve(link, txn, execution).await?
+                let mut reserved = reserve(link, txn, execution).await?;
+
+                // The rows that it only reads may have changed during that wait. An undo of that change would fail the statement
+                // afterwards, although it has not run yet. So it waits for them now.
+                if let Some(awaited) = sources
+                    && Box::pin(awaited.have_changed(link, txn, statement)).await
+                {
+                    *sources = boxed(|| await_sources(link, txn, reads, execution)).await?;
+                    link.proceed()?;
+                    reserved = Box::pin(reserve(link, txn, execution)).await?;
+                }
+                reserved
             }
             Route::Control(_) | Route::Resume | Route::Command(_) | Route::Refuse(_) => Reserved::default(),
         };

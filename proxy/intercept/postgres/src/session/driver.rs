@@ -62,6 +62,8 @@ struct Runs<'a> {
     /// The check of the latest run.
     check: Check<'a>,
     budget: Budget,
+    /// The rows that a write only reads, if they must be checked after its last run.
+    sources: Option<Sources>,
 }
 
 /// Tells the session's state of a statement that is about to run. `is_new` is false for a further Execute of a portal.
@@ -181,7 +183,7 @@ impl Session {
         }
 
         // However the runs end, the service account must release the rows that it has locked for them.
-        let mut runs = Runs::default();
+        let mut runs = Runs { sources, ..Runs::default() };
         let ran = self.run_until_passed(execution, claim.as_deref_mut(), &mut runs).await;
         runs.check.end().await;
         if let Some(claim) = &mut claim {
@@ -201,7 +203,7 @@ impl Session {
         }
 
         // Run the queue, and check the sources. After a misprediction the write has been run anew, and was checked then.
-        if let Some(sources) = sources {
+        if let Some(sources) = runs.sources {
             let was_mispredicted = Box::pin(self.confirm_prediction()).await?;
             if !was_mispredicted {
                 Box::pin(sources.check(&mut self.link, &mut self.txn, execution)).await?;
@@ -244,7 +246,7 @@ impl Session {
     ) -> Result<RunVerdict, Stop> {
         // The first run goes through all stages. A later one is queued by the check that has asked for it.
         match &runs.check {
-            Check::None => runs.check = self.dispatch(execution).await?,
+            Check::None => runs.check = self.dispatch(execution, &mut runs.sources).await?,
             Check::LockedRows(read) => read.queue_again(&mut self.link, &mut self.txn),
             Check::Reply(read) => read.queue_again(&mut self.link),
         }

@@ -379,6 +379,7 @@ impl Session {
 
 /// Notes what a message does to the batch, the snapshot and the portals, and queues what the server must get before it.
 fn prepare_for_message(link: &mut Link, txn: &mut Transaction, tag: u8, about: &Subject) {
+    txn.note_batch_start(link);
     link.batch.message_received(tag);
 
     // Even a Parse may take the snapshot of a block.

@@ -105,6 +105,9 @@ impl Session {
             }
 
             // The message is relayed, so follow what it does.
+            if relay.pending.is_empty() {
+                txn.note_batch_start(link);
+            }
             if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &subject);
                 follow_names(link, txn, &subject, tag, body);

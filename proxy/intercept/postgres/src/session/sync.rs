@@ -34,7 +34,8 @@ impl Session {
     pub(super) async fn on_sync(&mut self) -> Result<(), End> {
         let Self { link, txn, .. } = self;
 
-        // The Sync may have been sent already, together with an earlier round trip.
+        // The Sync may have been sent already, together with an earlier round trip. If the proxy has poisoned the transaction
+        // since, the status from that round trip is outdated, and the server waits for another Sync.
         if let Some(status) = link.batch.sync_received()
             && !link.recovery.is_poisoned()
         {
@@ -117,7 +118,9 @@ impl Session {
             Committed::No(FailedCommit { response, lost, by_database }) => {
                 let error = [async_messages, response].concat();
 
-                // `by_database`: the error is the server's own. `is_bound`: the session is in a global transaction.
+                // The client must not rely on results that were rolled back, such as a generated id, so they are retracted. The
+                // exception is the server's own error (`by_database`) outside a global transaction (`is_bound`). There the
+                // application must get the very messages that it would get without the proxy.
                 if by_database && !self.txn.binding.is_bound() {
                     // As on a direct connection, the error replaces a Query's last CommandComplete, and follows an Execute's.
                     if link.batch.is_query()
@@ -149,7 +152,8 @@ impl Session {
             link.pipeline.command("COMMIT", ReplyAction::Commits);
         }
 
-        // PostgreSQL 18 treats a Sync after a Query differently, so an empty Query keeps the client's order.
+        // Within a pipeline, PostgreSQL 18 commits at a Sync that follows an Execute, but not at one that follows a Query. The proxy
+        // has turned the client's Query into an Execute, so an empty Query puts the server into the state that the client expects.
         if link.batch.ends_in_query() && !link.skips() {
             link.pipeline.query_nothing();
         }
@@ -165,7 +169,7 @@ impl Session {
             record_results(link, txn, ran).await?;
         }
 
-        // A write whose table was mispredicted is queued again.
+        // A write whose table was mispredicted is queued again. Outside an explicit block, `on_sync` has done that before the Sync.
         let is_after_sync = true;
         if link.block.is_explicit() && self.retry_if_mispredicted(is_after_sync).await? {
             return Box::pin(self.on_sync()).await;

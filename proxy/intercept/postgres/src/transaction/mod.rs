@@ -85,8 +85,8 @@ pub(crate) struct Transaction {
     pub unchecked: UncheckedWrites,
     /// The session's `atone.isolation`, and whether its transactions may keep a snapshot or it may hold advisory locks.
     pub reads: ReadSettings,
-    /// A moment before the snapshot of the client's block, in the order in which this proxy learns of registrations and undos. It
-    /// matters at REPEATABLE READ and SERIALIZABLE, where the block keeps its snapshot.
+    /// A moment before the snapshot of the client's transaction, in the order in which this proxy learns of registrations and
+    /// undos. It matters at REPEATABLE READ and SERIALIZABLE, where a block keeps its snapshot, and so does a batch outside one.
     pub snapshot_mark: Moment,
 }
 
@@ -126,7 +126,19 @@ impl Transaction {
         }
     }
 
-    /// The server's next message may take the snapshot of the client's block.
+    /// Sets `snapshot_mark` if the client's next message begins an implicit transaction. Even a Parse takes that transaction's
+    /// snapshot. Call it only when the server has answered all earlier messages.
+    pub(crate) fn note_batch_start(&mut self, link: &Link) {
+        if self.reads.may_keep_snapshot()
+            && link.block.is_idle()
+            && !link.block.is_open()
+            && !link.batch.has_begun()
+        {
+            self.snapshot_begins(&link.resource);
+        }
+    }
+
+    /// The server's next message may take the snapshot of the client's transaction.
     pub(crate) fn snapshot_begins(&mut self, resource: &Resource) {
         self.snapshot_mark = resource.undecided.mark();
     }
