@@ -1,6 +1,7 @@
 //! MariaDB's bulk execution, which drivers use for batches.
 
 use crate::case::schema;
+use crate::local_writes::{holding, value};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::{Conn, prelude::Queryable};
@@ -58,6 +59,45 @@ async fn a_batch_is_one_protected_statement() {
             if commits { sql::commit(&mut app).await } else { sql::rollback(&mut app).await }.unwrap();
             schema.wait_until_idle(&xid).await;
             assert_eq!(&schema.dump(kind).await, if commits { &after } else { &before }, "local: {local}");
+        }
+    }
+}
+
+/// Each batch has a row of parameters whose result depends on the holder's change, which is then undone.
+#[tokio::test]
+async fn a_batch_waits_for_a_row_that_an_undecided_change_hides() {
+    let (kind, schema) = (Kind::Maria, schema("bulk_hidden", TABLES).await);
+    let cases = [
+        ("UPDATE t SET v = 5 WHERE id = 2", "UPDATE t SET v = 9 WHERE id = ? AND v = 0", [1, 2]),
+        ("UPDATE t SET v = 5 WHERE id = 2", "UPDATE t SET v = 9 WHERE v = ?", [7, 0]),
+        ("DELETE FROM t WHERE id = 1", "UPDATE t SET v = 9 WHERE id = ?", [1, 2]),
+        ("DELETE FROM t WHERE id = 2", "DELETE FROM t WHERE v = ?", [0, 7]),
+        ("INSERT INTO t VALUES (4, 'd', 0)", "INSERT INTO t (id, v) VALUES (?, 9)", [3, 4]),
+    ];
+    let run = async |conn: &mut Conn, opening: &str, write: &str, rows: [i32; 2]| {
+        conn.query_drop(opening).await.unwrap();
+        let code = sql::errno(&conn.exec_batch(write, rows.map(|value| (value,))).await);
+        let affected = conn.affected_rows();
+        conn.query_drop("COMMIT").await.unwrap();
+        (code, affected, value(conn, "SELECT GROUP_CONCAT(id, ':', v ORDER BY id) FROM t").await)
+    };
+    for (held, write, rows) in cases {
+        for opening in ["DO 0", "BEGIN"] {
+            schema.prepare(kind, TABLES).await.unwrap();
+            let expected = run(&mut schema.direct(kind).await, opening, write, rows).await;
+            schema.prepare(kind, TABLES).await.unwrap();
+            let mut holder = holding(&schema, kind, held).await;
+            let holder_xid = value(&mut holder, "SELECT atone_xid()").await;
+            let mut app = schema.app(kind).await;
+            let xid = sql::begin(&mut app).await.unwrap();
+            let undo = async {
+                schema.fixture.api().await_waiters(&holder_xid, 1).await;
+                sql::rollback(&mut holder).await.unwrap();
+            };
+            let (seen, ()) = tokio::join!(run(&mut app, opening, write, rows), undo);
+            assert_eq!(seen, expected, "{held} || {opening} | {write}");
+            sql::commit(&mut app).await.unwrap();
+            schema.wait_until_idle(&xid).await;
         }
     }
 }

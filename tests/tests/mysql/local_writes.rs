@@ -531,3 +531,66 @@ async fn a_chunk_copy_waits_only_for_its_rows() {
         assert_eq!(error_of(&mut copier, &copy(chunk("3"))).await.0, 1205, "{kind:?}");
     }
 }
+
+/// In a transaction, such a session cannot wait before its write. So its commit fails, and the repetition finds the row.
+#[tokio::test]
+async fn a_session_that_tracks_its_transaction_skips_no_hidden_row() {
+    const WRITE: &str = "UPDATE t SET v = v + 1 WHERE v = 10";
+    let schema = schema("local_tracked", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        for held in ["UPDATE t SET v = 5 WHERE id = 1", "DELETE FROM t WHERE id = 1"] {
+            for is_autocommit in [true, false] {
+                let place = format!("{kind:?}: {held}, autocommit: {is_autocommit}");
+                let mut writer = schema.app(kind).await;
+                writer.query_drop("SET session_track_transaction_info = 'STATE'").await.unwrap();
+                let mut holder = holding(&schema, kind, held).await;
+                if is_autocommit {
+                    let xid = value(&mut holder, "SELECT atone_xid()").await;
+                    let undo = async {
+                        schema.fixture.api().await_waiters(&xid, 1).await;
+                        sql::rollback(&mut holder).await.unwrap();
+                    };
+                    tokio::join!(writer.query_drop(WRITE), undo).0.expect(&place);
+                } else {
+                    writer.query_drop("BEGIN").await.unwrap();
+                    writer.query_drop(WRITE).await.unwrap();
+                    sql::rollback(&mut holder).await.unwrap();
+                    assert_eq!(error_of(&mut writer, "COMMIT").await.0, 1213, "{place}");
+                    assert_eq!(
+                        error_of(&mut writer, &format!("BEGIN | {WRITE} | COMMIT")).await.0,
+                        0,
+                        "{place}"
+                    );
+                }
+                assert_eq!(value(&mut writer, "SELECT v FROM t WHERE id = 1").await, "11", "{place}");
+                writer.query_drop("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
+            }
+        }
+    }
+}
+
+/// The proxy's ROLLBACK after a failed read cannot end the client's XA transaction, so the earlier write is still there.
+#[tokio::test]
+async fn a_failed_read_lets_no_xa_transaction_commit_past_a_global_lock() {
+    let schema = impatient_schema("local_xa_read", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        for read in
+            ["SELECT n FROM log WHERE id = 1 FOR UPDATE NOWAIT", "SELECT n + RAND() FROM log FOR UPDATE"]
+        {
+            let mut holder = holding(&schema, kind, "UPDATE log SET n = 5 WHERE id = 1").await;
+            let mut writer = schema.app(kind).await;
+            // The trigger writes the locked row, which only the commit checks.
+            assert_eq!(
+                error_of(&mut writer, "XA START 'lr' | UPDATE f SET v = v + 1").await.0,
+                0,
+                "{kind:?}"
+            );
+            assert_ne!(error_of(&mut writer, read).await.0, 0, "{kind:?}: {read}");
+            let (code, _) = error_of(&mut writer, "XA END 'lr' | XA COMMIT 'lr' ONE PHASE").await;
+            writer.disconnect().await.unwrap();
+            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}: {read}");
+            assert_ne!(code, 0, "{kind:?}: {read}");
+            assert_eq!(value(&mut holder, "SELECT n FROM log").await, "0", "{kind:?}: {read}");
+        }
+    }
+}

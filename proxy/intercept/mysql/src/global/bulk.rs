@@ -4,20 +4,26 @@
 use super::{
     finished_write::{FinishedWrite, Place},
     uncaptured::run_uncaptured,
-    write::refuse_unplanned,
+    write::{check_undecided_rows, refuse_unplanned},
 };
 use crate::{
-    capture::{Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
+    capture::{Attempt, Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
+    isolation::{AfterRun, Rerun},
     link::{Command, End, Link, QueryResult},
-    plan::Scope,
+    plan::{Literals, Scope},
+    reserve::{Reserved, keep_written, reserve_write},
     statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
     transaction::{Branch, Transaction},
 };
 use atone_proxy_branch::ClientError;
 use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket};
+use atone_proxy_isolation::missed_rows::MissCheck;
 use atone_sql::mysql::analyze::{Class, Conflict, Verb, Write};
 
 const SAVEPOINT: &str = "atone_bulk";
+
+/// The check for rows that an undecided change has hidden from one row of parameters, with the values for its condition.
+type RowCheck = Option<(MissCheck, Literals)>;
 
 /// Runs a bulk execution, in an XA branch if the database's mode calls for that.
 pub(crate) async fn run_bulk(
@@ -81,10 +87,23 @@ pub(crate) async fn run_bulk(
                 let what = "a bulk execution with RETURNING (execute its rows one by one)";
                 return link.unsupported(what).await;
             }
-            Ok(plan) => planned.push((plan, row, input.sql.plan)),
+            Ok(plan) => planned.push((plan, row, input)),
             Err(no) => return refuse_unplanned(link, tx, statement, no).await,
         }
     }
+
+    // Wait for the table's rows while the execution has no row locks, as a single write does.
+    let mut checks = Vec::with_capacity(planned.len());
+    for (_, _, input) in &planned {
+        if let Ok(values) = &input.values
+            && reserve_write(link, tx, &input.sql.plan, values, &settings).await? == Reserved::Refused
+        {
+            return Ok(());
+        }
+        checks.push(tx.miss_check.take());
+    }
+    let recorded_before = tx.recorded();
+    tx.write_mark = link.resource.undecided.mark();
 
     // Run them as one statement, which takes effect wholly or not at all. No single row autocommits, because `run_atomically`
     // begins one transaction for all. `place` says whether the execution autocommits, opens the branch or extends it.
@@ -94,19 +113,29 @@ pub(crate) async fn run_bulk(
     let settings = &*settings;
     let jobs: Vec<Job> = planned
         .iter()
-        .map(|(plan, statement, shared)| Job { plan, statement, shared, settings, autocommit: false })
+        .map(|(plan, statement, input)| Job {
+            plan,
+            statement,
+            shared: &input.sql.plan,
+            settings,
+            autocommit: false,
+        })
         .collect();
-    let result = run_atomically(link, &mut branch, &jobs, autocommit).await;
+    let result = run_atomically(link, tx, &mut branch, &jobs, checks, autocommit).await;
 
     // Keep or commit the branch, and reply. With `None`, the execution is not repeated after a lock conflict.
-    FinishedWrite { branch, result, place }.reply(link, tx, None).await.map(drop)
+    let attempt = FinishedWrite { branch, result, place }.reply(link, tx, None).await?;
+    keep_written(link, tx, recorded_before, attempt == Attempt::Duplicate);
+    Ok(())
 }
 
 /// Runs and captures the rows one by one, behind a BEGIN or a savepoint, and merges their replies into one.
 async fn run_atomically(
     link: &mut Link,
+    tx: &mut Transaction,
     branch: &mut Branch,
     rows: &[Job<'_>],
+    checks: Vec<RowCheck>,
     autocommit: bool,
 ) -> Result<Ran, WriteError> {
     let begin = if autocommit { "BEGIN".to_owned() } else { format!("SAVEPOINT {SAVEPOINT}") };
@@ -116,8 +145,22 @@ async fn run_atomically(
     let changes_before = branch.changes.len();
     let mut replies = Vec::with_capacity(rows.len());
     let mut last = None;
-    for job in rows {
-        match capture_and_run(link, branch, *job).await {
+    for (job, check) in rows.iter().zip(checks) {
+        let ran = capture_and_run(link, branch, *job).await;
+
+        // The row's result must not rest on an undecided change. A new `Rerun` allows no further run.
+        tx.miss_check = check;
+        if let AfterRun::Failed(error) =
+            check_undecided_rows(link, tx, *job, &ran, &mut Rerun::default()).await?
+        {
+            let failure = ClientError::miss(tx.xid(), &error);
+            return Err(WriteError::Aborted(if autocommit {
+                failure
+            } else {
+                failure.for_whole_transaction()
+            }));
+        }
+        match ran {
             Ok(ran) => {
                 replies.push(ran.ok.clone());
                 last = Some((ran, &job.plan.write));

@@ -143,7 +143,7 @@ pub(crate) async fn write_in_global(
 }
 
 /// Checks whether an undecided change of another transaction has affected the write's result, be that a success or a key error.
-async fn check_undecided_rows(
+pub(super) async fn check_undecided_rows(
     link: &mut Link,
     tx: &mut Transaction,
     job: Job<'_>,

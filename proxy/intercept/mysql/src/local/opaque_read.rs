@@ -228,8 +228,7 @@ pub(crate) async fn end_read(
         link.state.server_replied(status);
     }
     if let Check::Failed(failure) = check_writes(link, more).await? {
-        link.roll_back().await?;
-        tx.writes.clear();
+        tx.abandon_writes(link).await?;
         return Ok(link.client.send(&error::payload(&failure.for_whole_transaction()), end.sequence).await?);
     }
     if let Some(code) = relayed.outcome.error {

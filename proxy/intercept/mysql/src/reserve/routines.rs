@@ -35,9 +35,9 @@ pub(crate) async fn reserve_for_routines(
     literals: &Literals,
     reach: &Reach,
 ) -> Result<Option<Vec<WriteEntry>>, End> {
-    // Under LOCK TABLES a session must not wait, because its table locks would block the undo that it waits for. Nor may one that
-    // uses `session_track_transaction_info`, which would show the proxy's own queries to the client.
-    if !may_reserve(link, tx) {
+    // LOCK TABLES has waited for the undecided changes to its tables, and keeps new ones out. Reservations are impossible only in
+    // tests.
+    if link.state.tables_locked() || !tx.reservations.are_possible() {
         return Ok(Some(Vec::new()));
     }
     let begun = Instant::now();
@@ -51,7 +51,9 @@ pub(crate) async fn reserve_for_routines(
     let resource = link.resource.clone();
     let mut check = MissCheck::of_conditions(uses, None);
     let locks = check.hidden_now(&resource.undecided, literals).await;
-    if !locks.is_empty() {
+
+    // A session that may not wait now relies on that check alone.
+    if !locks.is_empty() && may_reserve(link, tx) {
         // A request normally skips the keys that the transaction has reserved already. But a reservation is only a place in a
         // queue, and a cascade or trigger of another transaction may have hidden the row in spite of it. So those keys are
         // requested again, which waits for their global locks.
@@ -118,9 +120,13 @@ async fn searched_rows(link: &mut Link, searches: &Searches, reach: &Reach) -> R
             // The statement waits only if an undecided row meets the condition. So with `WHERE salary > 5000`, a client could
             // learn from the delay about a column that it may not read. `limit_to_readable` drops such a condition, so that every
             // row counts. That costs a query, and matters only while the table has undecided rows. The `None` says that the
-            // statement has no xid.
+            // statement has no xid. A client that uses `session_track_transaction_info` would notice the query.
             if link.resource.undecided.has_holders(&entry.name, None) {
-                limit_to_readable(link, &mut rows).await?;
+                if link.state.is_tracked() && !link.state.autocommits() {
+                    rows.forget_predicate();
+                } else {
+                    limit_to_readable(link, &mut rows).await?;
+                }
             }
             uses.add_search(rows, search.row_use);
         }

@@ -79,11 +79,11 @@ impl From<Stopped> for WaitError {
     }
 }
 
-/// Whether the session may wait for keys now. It may not under LOCK TABLES, where no undo could finish. Nor may it outside a
-/// global transaction if the client uses `session_track_transaction_info`, which would show the proxy's queries.
-/// In a global transaction the capture sends queries anyway, and `link::tracking` hides them.
+/// Whether the session may wait for keys now. It may not under LOCK TABLES, where no undo could finish. Nor may it in a local
+/// transaction if the client uses `session_track_transaction_info`, which would show the proxy's queries. In a global transaction
+/// and in autocommit, the capture sends queries anyway, and `link::tracking` hides them.
 pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
-    let is_tracked = link.state.is_tracked() && tx.xid().is_none();
+    let is_tracked = link.state.is_tracked() && tx.xid().is_none() && !link.state.autocommits();
     tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
 }
 

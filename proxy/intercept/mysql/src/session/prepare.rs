@@ -52,7 +52,8 @@ pub(crate) async fn prepare(
         }
     };
 
-    // `comments` is `None` if the text cannot get a handle. It then has its own statement on the server.
+    // `comments` is `None` if the text cannot get a handle. It then has its own statement on the server. That always holds for
+    // a control statement, because its text names Atone, so its placeholder below is never lost.
     let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
 
     // The server may have to prepare another text than the client's, and `instead` is the command for that. For a control

@@ -202,8 +202,7 @@ impl Transaction {
 
     /// Outside a global transaction: rolls back, and sends the error.
     pub(crate) async fn fail_local(&mut self, link: &mut Link, failure: &ClientError) -> Result<(), End> {
-        link.roll_back().await?;
-        self.writes.clear();
+        self.abandon_writes(link).await?;
         link.fail(failure).await
     }
 
