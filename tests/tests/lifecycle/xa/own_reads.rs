@@ -30,6 +30,8 @@ const CASES: [(&str, &[&str], &[&str]); 4] = [
             "SELECT id FROM t WHERE v = 11",
             "SELECT v FROM t WHERE id = 2 OR id = 1",
             "SELECT sum_of_t()",
+            "SELECT sum_of_t() AS updated_at",
+            "SELECT sum_of_t() AS deleted, 'inserted'",
         ],
         &["SELECT v FROM t WHERE id = 2"],
     ),

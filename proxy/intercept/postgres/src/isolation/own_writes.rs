@@ -71,6 +71,7 @@ pub(crate) async fn note_self_contained_statement(
         xa.tables.whole(entry);
     }
     if let Class::Write(write) = statement.class() {
+        // A write has one name, and `written_rows` ignores schemas. So the first table stands for all that have this name.
         let constants = |operand: &str| constant(execution, operand);
         branch.written_rows.add_write(&first.name, statement.plan.conditions(), &write.assigned, &constants);
         for layout in tables.iter().filter_map(|entry| entry.as_postgres().layout.as_ref()) {
@@ -107,12 +108,15 @@ fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
 
 /// Whether a statement reads tables, and so needs [`check_read`]. A write does not, because what it misses is checked after it has run.
 pub(crate) fn may_read_own_writes(statement: &Statement) -> bool {
+    let traits = &statement.plan.traits;
     match statement.class() {
-        Class::Read => statement.plan.traits.is_plain_read || statement.starts_with(&["TABLE"]),
+        Class::Read => traits.is_plain_read,
         Class::Locking(_) => true,
-        // A statement whose writes only the row counters reveal, such as a call, counts as a read unless it has a word that
-        // begins a write.
-        Class::Counted(_) => !statement.plan.traits.names_write,
+        // A statement whose writes only the row counters reveal, such as a call, counts as a read. It is left out only if it
+        // names a write, and has the whole word for which `results::missed_rows` checks it afterwards.
+        Class::Counted(_) => !(traits.names_write && traits.may_change_existing_rows),
+        // A global transaction runs two such statements that have a query, because their objects end with the session:
+        // `DECLARE … WITH HOLD` and `CREATE TEMPORARY TABLE … AS`.
         Class::Unsupported(_) => statement.starts_with(&["DECLARE", "CREATE"]),
         _ => false,
     }

@@ -85,7 +85,7 @@ pub(crate) struct Traits {
     pub(crate) kind_may_write_rows: bool,
     /// The statement may update or delete rows. This matters for a statement whose tables are not known.
     pub(crate) may_change_existing_rows: bool,
-    /// The statement has one of the words that begin a write.
+    /// The statement has one of the words that begin a write, if only as a part of a name such as `updated_at`.
     pub(crate) names_write: bool,
     /// The statement writes, and contains a read that locks rows of another table.
     pub(crate) locks_beside_write: bool,
