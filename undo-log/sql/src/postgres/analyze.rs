@@ -201,7 +201,7 @@ fn query(outline: &Outline<'_>, locking: impl FnOnce() -> Option<Locking>) -> Cl
         // Without an outline, any word that may begin a write counts as one. UPDATE in `FOR [NO KEY] UPDATE` does not.
         Err(_) => (
             all.indexes().any(|at| all.is(at, "INSERT UPDATE DELETE MERGE") && !all.follows(at, "FOR KEY")),
-            all.indexes().any(|at| all.is(at, "INTO") && !all.follows(at, "INSERT MERGE")),
+            selects_into(all),
         ),
     };
     match (creates_table, writes) {
@@ -210,6 +210,11 @@ fn query(outline: &Outline<'_>, locking: impl FnOnce() -> Option<Locking>) -> Cl
         (false, false) if outline.locking_clauses() > 0 => Class::Locking(locking()),
         (false, false) => counted_if_it_may_call(all),
     }
+}
+
+/// Whether a statement has the INTO by which a SELECT creates a table.
+fn selects_into(tokens: Cursor<'_>) -> bool {
+    tokens.indexes().any(|at| tokens.is(at, "INTO") && !tokens.follows(at, "INSERT MERGE"))
 }
 
 /// The class of a read: `Counted` if it calls a function that may write, and otherwise `Read`.
@@ -223,6 +228,8 @@ fn explain(tokens: Cursor<'_>) -> Class {
         tokens.indexes().any(|at| matches!(tokens.lower_name(at).as_deref(), Some("analyze" | "analyse")));
     if runs && tokens.has("CREATE REFRESH DECLARE") {
         unsupported("EXPLAIN ANALYZE of CREATE, REFRESH or DECLARE")
+    } else if runs && selects_into(tokens) {
+        unsupported("EXPLAIN ANALYZE of SELECT … INTO a table")
     } else if runs && tokens.has("INSERT UPDATE DELETE MERGE EXECUTE") {
         COUNTED
     } else {

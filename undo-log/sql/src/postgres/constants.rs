@@ -54,7 +54,9 @@ pub fn is_constant(value: Cursor<'_>) -> bool {
         Kind::Word | Kind::Quoted => {
             let continues_type =
                 value.follows_punct(at, b'.') || value.is(at, "VARYING PRECISION WITH WITHOUT TIME ZONE");
-            in_type = value.follows_punct(at, b':') || value.follows(at, "AS") || in_type && continues_type;
+            // A single colon belongs to a slice, as in `[1:n]`.
+            let follows_cast = value.follows_punct(at, b':') && value.follows_punct(at - 1, b':');
+            in_type = follows_cast || value.follows(at, "AS") || in_type && continues_type;
             in_type || value.is(at, "NULL TRUE FALSE ARRAY CAST AS")
         }
         Kind::Variable => false,
@@ -68,4 +70,22 @@ pub fn first_uses<'o>(outline: &'o Outline<'_>) -> BTreeMap<&'o [u8], usize> {
     // In reverse order, so that the first use overwrites the later ones in the map.
     let parameters = all.indexes().rev().filter(|at| all.kind(*at) == Some(Kind::Param));
     parameters.map(|at| (all.spelling(at), at)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_constant;
+    use crate::postgres::lexer::token_list;
+
+    #[test]
+    fn the_colon_of_a_slice_is_no_cast() {
+        for (sql, expected) in [
+            ("(ARRAY[1, 2])[1:2]::pg_catalog.int8[]", true),
+            ("$1::double precision", true),
+            ("(ARRAY[1, 2])[1:n]", false),
+            ("(ARRAY[1, 2])[:f()]", false),
+        ] {
+            assert_eq!(is_constant(token_list(sql, true).unwrap().cursor()), expected, "{sql}");
+        }
+    }
 }
