@@ -154,7 +154,9 @@ pub(crate) async fn publish<S: ControlSession>(
         return Err(invalid("the payload is NULL, which only a Kafka target takes").into());
     }
 
-    // Tie the message to the global transaction, unless the xid came only with a trace and has committed already.
+    // Tie the message to the global transaction, unless it is *late*. A request's background job may inherit the xid with the
+    // request's tracing headers, and publish after that transaction has committed. The job is no part of the transaction, so its
+    // message goes out with the local commit, as if it had no xid.
     let xid = crate::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {

@@ -135,8 +135,8 @@ fn has_overtaken_ddl(link: &Link, tx: &Transaction, plan: &Plan) -> bool {
     tx.scope() == Scope::Global && link.resource.ddl.is_unawaited(plan.text(), &tx.reservations)
 }
 
-/// The statements that put the session back as it was after a ROLLBACK, so that the write can run again. `None` if that is not
-/// possible, or not worth preparing.
+/// Prepares to take a run back. The proxy does that with a ROLLBACK, and a `Restart` has the statements that then begin the same
+/// transaction again, such as the client's `SET TRANSACTION …` and `BEGIN`. `None` if that is not possible, or not worth preparing.
 async fn restart_for(
     link: &mut Link,
     tx: &Transaction,
@@ -144,11 +144,13 @@ async fn restart_for(
     reserved: Reserved,
 ) -> Result<Option<Restart>, End> {
     let is_wanted = if link.state.autocommits() {
-        // A global write needs no restart, because its failed phase one rolls the run back.
+        // A local write whose lock check fails is rolled back and repeated through the restart. A global write needs none, because
+        // its failed phase one rolls the run back.
         tx.scope() == Scope::Local
     } else {
-        // Within a transaction, a write can run again only if it is checked at once, and not just at the commit. That cost pays
-        // only after a wait. Other sessions may have woken with this one, and may change further rows so that they match.
+        // Within a transaction, a write is normally checked for global locks at the commit, when it is too late to repeat it. The
+        // later stages check a write that has a restart before its reply instead, which costs a round trip. That pays only after
+        // a wait: other sessions may have woken with this one, and may change further rows so that they match.
         reserved == Reserved::AfterWait
     };
 

@@ -1,7 +1,8 @@
 //! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
 //!
-//! The write's new unique and foreign-key values are read from its rows, which are found by their keys. Reading them by the
-//! original condition could deadlock at SERIALIZABLE.
+//! The write's new unique and foreign-key values are read from its rows, which are found by their keys. At SERIALIZABLE, InnoDB
+//! takes shared locks even for a plain read. A read by the write's own condition could then wait for another session's row, while
+//! that session waits for a row of this write.
 //!
 //! A *local write* is one outside any global transaction. Its keys are checked against the global locks. Its *diagnostics* are
 //! its warnings and counts, which the key queries would clear.
@@ -41,8 +42,8 @@ pub(crate) async fn trailing_results(
 /// The *key queries*, which read the written rows for their lock keys. `None` if nothing must be read, or if the rows are not
 /// known before the write runs.
 ///
-/// They are sent before the write's result is known. So they take no locks, because after a failed write the rows belong to
-/// others.
+/// They are sent before the write's result is known. After a failed write their rows belong to others, so they have no
+/// `FOR UPDATE`. Only at SERIALIZABLE can they still wait for such a row.
 pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     let plan = job.plan;
 
@@ -69,7 +70,8 @@ pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
         (Verb::Insert | Verb::Update | Verb::Delete, _) => return None,
     };
     let queries = mysql_images::image_of_inserts(table, &keys);
-    // Only a single query is sent ahead. After a failed write, each one could wait for other sessions' rows at SERIALIZABLE.
+    // A large insert needs several queries, and those are not sent ahead. After a failed write at SERIALIZABLE, each of them could
+    // delay the client's error by a lock wait timeout. A single query limits that delay to one.
     if queries.len() != 1 {
         return None;
     }

@@ -24,7 +24,7 @@ use std::{io, sync::Arc};
 /// Follows the statements that may set the level.
 ///
 /// `overridden` is the main flag: it is set by a statement that may give a transaction its own level, and cleared once that
-/// transaction has ended, which `begun` shows. `lowered`, `is_serializable` and `given` say what is known of that level. They
+/// transaction has ended, which `begun` shows. `lowered` and `given` say what is known of that level. They
 /// count only while `overridden` is set.
 #[derive(Default)]
 pub(crate) struct LevelTracker {
@@ -34,8 +34,6 @@ pub(crate) struct LevelTracker {
     overridden: bool,
     /// A SET may have given the transaction a level below REPEATABLE READ.
     lowered: bool,
-    /// The last SET of the transaction's own level has named SERIALIZABLE.
-    is_serializable: bool,
     /// The transaction's own level, if a single SET TRANSACTION before it has spelled that out.
     given: Option<NamedLevel>,
     /// A statement has followed that SET. It may have been the one transaction to which `given` applies.
@@ -65,7 +63,6 @@ impl LevelTracker {
         }
         if !self.overridden {
             self.lowered = false;
-            self.is_serializable = false;
         }
         self.begun = in_transaction;
 
@@ -109,7 +106,6 @@ impl LevelTracker {
         if is_set_transaction && !in_transaction {
             self.given = Some(level);
         }
-        self.is_serializable = level == NamedLevel::Serializable;
 
         // Inside a transaction, the SET does not show which level that transaction has begun with.
         self.lowered |=

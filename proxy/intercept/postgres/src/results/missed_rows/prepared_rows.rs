@@ -30,8 +30,11 @@ use atone_sql::postgres::{Class, Filled};
 /// 0. The table's OID.
 /// 1. Whether it has prepared inserts.
 /// 2. The server's ids of the branches that have updated it.
-/// 3. A key column that they have left unchanged. There is one row for each, if the role has SELECT on the table.
+/// 3. A key column that they have left unchanged. There is one row for each. They are listed only if the role has SELECT on the
+///    table, because the check then reads the table by them, and an error would fail the client's transaction.
 /// 4. Whether it is a view or an inheritance parent, whose rows are in other tables.
+///
+/// A partition's marks are on the `root` of its partition tree, so that a statement on any level of the tree finds them.
 const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL), \
     target AS (SELECT t::pg_catalog.oid, coalesce(pg_catalog.pg_partition_root(t), t)::pg_catalog.oid AS root \
     FROM pg_catalog.to_regclass($1) t), \
@@ -53,6 +56,9 @@ const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE
 ///
 /// A branch may have written in a subtransaction that it has released, and SQL cannot name the parent of that. Such a
 /// subtransaction is younger than the branch, is in progress, and has no lock on its own id. So any such writer counts too.
+///
+/// `txid_status` needs the writer's id in 64 bits, but an `xmax` has only 32. So the query takes a `recent` 64-bit id, and
+/// subtracts how much older than that one the writer is.
 ///
 /// Each CASE guards a function that would raise an error for an id out of its range.
 const IS_REPLACED: &str = "SELECT FROM versions, branches, LATERAL (SELECT replacer UNION ALL SELECT xid FROM \
