@@ -203,7 +203,8 @@ impl DeadlockMonitor {
         if let Some(session) = state.bound.get_mut(&connection)
             && std::mem::take(&mut session.reported)
         {
-            // The session is no longer idle, so those that wait for it depend only on this statement's waits.
+            // A binding is reported only for an idle connection, because a statement may end the local transaction and free its
+            // row locks. So take it back. If this statement has to wait, the report of that wait names its xid again.
             self.send_binding(connection, None);
         }
         Running { all: self, connection }
@@ -364,8 +365,9 @@ impl DeadlockMonitor {
         self.coordinator.report_binding(Bound { resource: self.resource.clone(), session, xid });
     }
 
-    /// Reports the global transactions of idle connections. A running statement is skipped: its waits are
-    /// reported anyway, and it may end its local transaction.
+    /// Reports the global transactions of these blocking connections, if they are idle. An idle one keeps its row locks while its
+    /// global transaction may be waiting in another database, which is how a cycle spans databases. A connection with a running
+    /// statement is skipped: its waits are reported anyway, and it may end its local transaction.
     fn report_bindings(&self, connections: &[u64]) {
         let mut state = self.state();
         for connection in connections {

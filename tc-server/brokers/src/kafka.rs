@@ -1,8 +1,9 @@
 //! Produces to a Kafka topic. A message counts as delivered once all in-sync replicas have it (`acks=all`).
 //!
-//! The messages come from the *outbox*, a table in which applications store them until they are delivered. Each record is sent
-//! once, because the outbox retries. So this uses libraries for the protocol and for SASL, but not a whole client: rskafka sends
-//! a record again whenever a broker applies a quota, and librdkafka needs a long C build.
+//! The messages come from the *outbox*, a table in which applications store them until they are delivered. The outbox decides
+//! when to try again, so one attempt must send its record only once. This module therefore uses libraries for the protocol and
+//! for SASL, but not a whole client: rskafka sends a record again whenever a broker applies a quota, and librdkafka needs a long
+//! C build.
 //!
 //! A `Call` is one attempt to send a message of the outbox. Its `token` is the message's id, which stays the same in every
 //! attempt, and its `key` is the optional ordering key. To send it, `Kafka` looks up the partitions' leaders, chooses the

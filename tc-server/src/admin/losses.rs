@@ -85,6 +85,7 @@ pub(super) async fn show(
     };
 
     // `is_reopened` says that the transaction could be undone again. It is then shown with its current status.
+    // The state forgets a transaction only after it has finished, so one without a status has rolled back.
     let returned = loss.returned.iter().map(|(xid, is_reopened)| {
         let status = leader
             .node()

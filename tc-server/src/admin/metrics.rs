@@ -103,7 +103,8 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     let counts = leader.counts();
     let failing = leader.failing_targets().iter().map(|problem| problem.count as usize).sum();
 
-    // A *problem* is something that needs an operator's attention. Which of its fields are set depends on its `kind`.
+    // A *problem* is something that needs an operator's attention. Which of its fields are set depends on its `kind`. The
+    // list has at most 20 of the kind `stalled`, so that gauge counts only "up to 20".
     let problems = leader.problems();
     let count = |kind| problems.iter().filter(|problem| problem.kind == kind).count();
     let skew = (leader.clock_skew().unsigned_abs() / 1000) as usize;

@@ -174,7 +174,8 @@ impl MySql {
         self.connect(|pools| self.get(pools.transactions)).await
     }
 
-    /// A connection outside the pools, which the server ends if the proxy falls silent. The subqueries of its writes lock no rows.
+    /// A connection outside the pools, which the server ends if the proxy falls silent. It is at READ COMMITTED, so the
+    /// subqueries of its writes lock no rows.
     pub(crate) async fn dedicated_connection(&self) -> Result<Conn, BackendError> {
         let mut conn = self.connector.get().connect().await?;
         let timeout = format!("SET SESSION wait_timeout = {}", IDLE_TIMEOUT.as_secs());
@@ -314,8 +315,9 @@ impl MySql {
         .await
     }
 
-    /// Looks for views that write or lock, while none is known. Plain reads skip [`Self::writers`] in that state, so without this
-    /// refresh they would never find the first one.
+    /// Looks for the first view that writes or locks rows. A background task calls this. As long as no such view is known, plain
+    /// reads skip [`Self::writers`], so they would never notice a new one. Once one is known, they keep the list current
+    /// themselves, and this does nothing.
     pub(crate) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         if self.catalog.had_writing_views() {
             return Ok(());

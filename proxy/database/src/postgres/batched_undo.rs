@@ -1,12 +1,14 @@
 //! The two parts of a batched undo on PostgreSQL between its guard row and its commit. `lock_rows` locks and reads the rows, and
 //! `take_all` restores them and reads them again.
 //!
-//! Each takes one round trip. A table's owner does both in one [call of a function](super::as_owner) where it can, because the session
-//! must be cleaned and checked after every call. The first round trip then only locks and examines the tables.
+//! Each takes one round trip. Statements that must run as a table's owner go into a [call of a function](super::as_owner). Calls
+//! are costly, because the session must be cleaned and checked after each. So if the steps can be planned without the rows,
+//! `lock_rows` makes no call, and only locks and examines the tables. The one call of `take_all` then reads and restores the
+//! rows.
 //!
 //! The *steps* are the reverse statements. A table's *entry* is the catalog's cached description of it. Its *version* is a cheap
-//! digest of its definition, which shows whether the entry is still right. A *simple* table has no place for code, apart from
-//! defaults and triggers. A table's *neighbors* are the tables across its foreign keys.
+//! digest of its definition, which shows whether the entry is still right. A *simple* table has no partitions, user types or
+//! stored expressions other than defaults. It may have triggers. A table's *neighbors* are the tables across its foreign keys.
 //!
 //! A table's statements may run code that its owner has chosen. If that owner is *trusted*, they run as the service account, and
 //! otherwise as the owner. The `assert_…` statements abort the transaction if the owner or the authors of that code are no longer
@@ -92,8 +94,8 @@ impl<'k> Reads<'k> {
             // If the undo changes no referenced value, the weaker lock lets others go on adding children to these rows.
             let lock = if rows.keeps_keys { "NO KEY UPDATE" } else { "UPDATE" };
 
-            // This query reads the rows by their keys. Its parameters are numbered after those so far, and it has nothing to do
-            // with after images.
+            // This query reads the rows by their keys. The "after" in its name means that its parameters are numbered after those
+            // that the statement has so far.
             let images = images_after(params_before + keys.len(), rows.table, rows.keys.len());
             parts.push(format!("r{number} AS ({images} FOR {lock})"));
             reads.push(format!("SELECT {number}::pg_catalog.int8, * FROM r{number}"));
@@ -291,7 +293,8 @@ impl Tx {
         // Record this owner, so that the deferred triggers that its code may queue are fired as this owner before the commit.
         self.switch_to(owner).await?;
 
-        // The function gets no `search_path` of its own (`""`), and has the statements' texts in its body if there is room.
+        // The function gets no `search_path` of its own (`""`). With `InBody` the statements become part of it, so that the
+        // server keeps their plans. If the connection has too many such functions already, the call passes them as arguments.
         // `call_between` sends `first` before the call, and nothing (`None`) after it.
         let call = self.session.plan_call(owner, "", statements, Texts::InBody).await?;
         let called = Box::pin(self.session.call_between(first, &call, None)).await;

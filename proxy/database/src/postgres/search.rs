@@ -32,7 +32,8 @@ pub struct Places {
     pub by: String,
 }
 
-/// The lock names of these tables, as visible to other sessions. Takes no table locks.
+/// The lock names of these tables, as visible to other sessions. Takes no table locks. It keeps only ordinary and partitioned
+/// tables (`relkind`) that are permanent (`relpersistence`), since global transactions write no unlogged or foreign tables.
 const LOCKED_AS: &str = "SELECT DISTINCT n.nspname || '.' || r.relname FROM pg_class c \
     JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) JOIN pg_namespace n ON n.oid = r.relnamespace \
     WHERE c.oid = ANY ($1) AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p' ORDER BY 1";

@@ -43,7 +43,9 @@ impl Accepted {
         Some(self.lock().get(&xid)?.creator.clone())
     }
 
-    /// Locks the map, after it has dropped the oldest begins that the state has by now, or that are too old to be logged.
+    /// Locks the map, after it has dropped the oldest begins that the state has by now, or that it should have had long ago.
+    /// An accepted xid's time was within `MAX_SKEW_MS` of the leader's clock. So if it is twice that old, its entry has been
+    /// outstanding for over `MAX_SKEW_MS`.
     pub(crate) fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Initiator>> {
         let mut accepted = self.lock();
         let is_over =

@@ -51,6 +51,7 @@ impl State {
         reason: String,
         effects: &mut Effects,
     ) -> Reply {
+        // Ignore a refusal that comes too late, when the saga is decided or has moved past this step.
         if !self.must_act(xid, step) {
             return Reply::Done;
         }

@@ -230,7 +230,7 @@ impl Transaction {
             return None;
         }
         let event = self.timeline.iter().find(|event| event.kind == EventKind::Commit);
-        // A full timeline has no room for the event.
+        // A full timeline has no room for the event. A later time then stands in for it: the finish, or else the deadline.
         Some(event.map(|event| event.at).or(self.finished_at).unwrap_or(self.deadline_at))
     }
 

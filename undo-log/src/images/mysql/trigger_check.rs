@@ -25,7 +25,8 @@ pub fn changes_column(table: &Table, column: usize, assignment: &NewAssignment) 
     let stored = format!("NEW.{}", identifier(&table.columns[column].name));
     // Convert the value as storing it would, and compare it with the stored one. A CAST does that for DECIMAL, BINARY(n), dates
     // and times. An integer column rounds. A float or a BIT (`Ordinal`) is compared as a number. Anything else is compared as
-    // bytes, so that a collation cannot hide a change of case.
+    // bytes, so that a collation cannot hide a change of case. `computed` gives the bytes that the column would hold, for example
+    // after a conversion to its character set, and `expression_of` those that it holds. Kinds such as JSON have no `computed`.
     let is_same = match (kind, cast_type(table.storage(column))) {
         (_, Some(cast)) => format!("CAST(({value}) AS {cast}) <=> {stored}"),
         (ColumnKind::Number, None) => format!("ROUND({value}) <=> {stored}"),

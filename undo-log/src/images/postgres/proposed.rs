@@ -70,9 +70,10 @@ pub(super) enum Source {
 /// Which of an INSERT's values are copied into the subquery.
 #[derive(Clone, Copy)]
 pub(super) enum Evaluated {
-    /// Only literals and parameters, perhaps with casts.
+    /// Only literals and parameters, perhaps with casts. The query for the rows that an upsert conflicts with uses this.
     Constants,
-    /// Also calls of some built-in functions. Such a query may fail where the INSERT does not.
+    /// Also calls of some built-in functions. Such a query may fail where the INSERT does not. The key query accepts that,
+    /// because its failure only means that those keys are not reserved in advance.
     BuiltIns,
 }
 

@@ -124,7 +124,8 @@ pub(crate) async fn add_late_rows(
     let unknown_to_branch = unwatched().filter(|row| !existence.contains_key(&*row.key.bytes));
 
     // A row that the branch has written earlier is taken to be unchanged, so its current image also serves as its before image.
-    // If the statement has changed such a row, the server's count of written rows shows it.
+    // If the statement has changed such a row after all, the differences fall short of the server's count of written rows. The
+    // callers compare the two, and then fail the capture.
     let own: Vec<Captured> = left_by_branch.cloned().collect();
     let queries = mysql_images::image_without_lock(table, &mysql_images::keys_of(table, unknown_to_branch));
     let committed =
@@ -160,7 +161,8 @@ fn has_inexact_json(table: &Table, row: &Captured) -> bool {
 }
 
 /// Adds the differences to the branch. Children come first, so that the undo, which runs backwards, restores a deleted parent
-/// before its children. `kept_rows` applies to the first table, which is the statement's own.
+/// before its children. `kept_rows` says whether the watched rows that have stayed unchanged get shared global locks, as the row
+/// that makes an INSERT IGNORE skip does. It applies only to the first table, which is the statement's own.
 pub(crate) fn record_differences(
     resource: &Resource,
     branch: &mut Branch,

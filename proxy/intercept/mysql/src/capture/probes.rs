@@ -141,7 +141,8 @@ pub(crate) async fn find_by_values(
     let spelled = Vec::from_iter(lookups.iter().filter(by_spelling));
     let mut hits = match_by_spelling(link, probes, &spelled, reader).await?;
 
-    // The server compares the others, and the strings that a row may have in another spelling.
+    // The server compares the others, and the strings that no row has matched, since a row may have one in another spelling. A
+    // string that has matched is settled: the key is unique, so no second row can have that value.
     let matched: HashSet<UniqueValue> = hits.iter().flat_map(|hit| &hit.lookups).copied().collect();
     let needs_server = |lookup: &&Lookup| {
         let is_settled =

@@ -1,7 +1,10 @@
 //! The ways in which a write fails while the proxy captures its rows, and what each means for the local transaction.
 //!
-//! `Aborted` always rolls the local transaction back. After `Refused`, `Server` or `Failed`, a client's open transaction normally
-//! goes on. It does not if the server has rolled it back, or if the proxy has interrupted the statement as a deadlock victim.
+//! `Aborted` always rolls the local transaction back. After `Refused`, `Server` or `Failed`, a client's open transaction goes on,
+//! unless the server has rolled it back or the proxy has interrupted the statement as a deadlock victim.
+//!
+//! The same query may fail before the write or after it. After it, the written rows would stay uncaptured, so the callers turn
+//! `Refused` and `Server` into `Aborted` (`abort_after_write`).
 
 use crate::{
     error,

@@ -12,7 +12,8 @@
 //! | added or removed a reference | its parent |
 //!
 //! For example, a branch has changed a user's unique `email` from 'a' to 'b'. Its undo needs that row unchanged, and needs 'a' to
-//! be free. So the rows to look at are that user's row, and any row whose `email` is 'a' or 'b'.
+//! be free. So the rows to look at are that user's row, and any row whose `email` is 'a'. The lookup simply takes every value
+//! that the row has had, so it includes 'b' too.
 //!
 //! A `History` is what an undo record says of one row: its table's definition at that time (`shape`), its key (`entry`), and its
 //! images (`states`). The type `Entry` is a table's current definition in the proxy's catalog. If some rows of a branch cannot be
@@ -176,7 +177,8 @@ impl Lookups {
         }
 
         // A row that was only locked has no image, so its key comes from the global lock. An existence lock names no row: it
-        // protects a value that foreign keys reference.
+        // protects a value that foreign keys reference. A key of another index than the row key is a unique value, and `add_row`
+        // has added those that the undo needs back.
         for key in branch.keys.iter().chain(&branch.shared) {
             if is_written(key.table()) && !key.index().starts_with(EXISTENCE) && !with_image.contains(key) {
                 let lookup = self.lookup(mysql, key.table()).await?;
@@ -198,7 +200,8 @@ impl Lookups {
         row: &History<'_>,
         is_written: IsWritten<'_>,
     ) -> Option<()> {
-        // These are the foreign keys from and to the table. They are missing if one is on a generated column.
+        // These are the foreign keys from and to the table. The entry lacks them if one is on a generated column, whose
+        // values are not in the images. The branch is then unclear.
         let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
         let to_parents = foreign_keys.parents.iter().map(Neighbour::parent);
         let to_children = foreign_keys.children.iter().map(Neighbour::child);

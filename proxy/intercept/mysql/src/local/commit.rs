@@ -45,8 +45,8 @@ pub(crate) enum Checked {
 /// Runs a statement that commits or may commit, unless the writes so far fail their check.
 ///
 /// `how` names the kind of statement: COMMIT AND CHAIN (`AndChain`), LOCK TABLES (`AndLock`), BEGIN or UNLOCK TABLES
-/// (`AndUnlock`), or the PREPARE or one-phase COMMIT of the client's own XA transaction (`Xa`). With `Perhaps`, only the status
-/// flags of the reply show whether it has committed.
+/// (`AndUnlock`), or the PREPARE or one-phase COMMIT of the client's own XA transaction (`Xa`). `Perhaps` is any other, such as a
+/// plain COMMIT or `SET autocommit = 1`. The status flags of its reply show whether the transaction has ended.
 pub(crate) async fn run_committing(
     link: &mut Link,
     tx: &mut Transaction,
@@ -155,6 +155,8 @@ pub(crate) async fn check_and_commit(
 
 /// Checks and commits an autocommit statement whose reply was relayed except for the last packet, `end`. `held` is the part of
 /// the reply that is still buffered, and `failed` says that `end` is an error. The statement does not run again.
+///
+/// The COMMIT follows an error too. A CALL may have written rows before it failed, and in autocommit those would have stayed.
 pub(crate) async fn finish_relayed(
     link: &mut Link,
     tx: &mut Transaction,
@@ -188,7 +190,8 @@ pub(crate) async fn finish_or_repeat(
     let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
     let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());
 
-    // An error counts as a warning. So does an old EOF packet, whose count is not read here.
+    // `warned` means that the server may have messages for SHOW WARNINGS, which must be fetched before the COMMIT. An error is
+    // such a message. The count in an old EOF packet is not read here, so the proxy fetches them after that packet too.
     let (rows, warned) = match (&ok, failed) {
         (_, true) => (NO_ROWS, true),
         (Some(ok), _) => (ok.affected.cast_signed(), ok.warnings > 0),

@@ -19,7 +19,10 @@ pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Optio
         return None;
     }
 
-    // The name must certainly mean this table: the settings are known, and a prepared statement still reads as it did.
+    // The name must certainly mean this table. So the session's settings, such as the default schema, must be known. A prepared
+    // statement keeps the settings of its preparation, so its text must mean the same under the current ones (`reads_as`). A name
+    // outside ASCII, or a locking clause such as FOR UPDATE in a subquery, leaves the write to the check, which is always
+    // correct.
     let settings = link.settings.current().filter(|settings| settings.unreadable.is_none())?;
     let sql = link.sql_under(&statement.sql, settings);
     let target = sql.plan.sole_target().filter(|_| sql.is_readable())?;
@@ -31,12 +34,15 @@ pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Optio
     let mysql = &link.mysql;
     // If the catalog fails, the write is not admitted, and takes the checked path.
     let entry = mysql.table(schema, &target.name).await.ok()??;
+
+    // So does a write to a table whose definition the proxy does not fully support (`protectable`), or that may change others.
     if entry.protectable().is_err() || !entry.writes_only_itself() {
         return None;
     }
     // A write that calls a stored function which may write is not admitted either.
     link.frontend.planner(settings, Scope::Local).refuse_writers(sql.plan.names()).await.ok()?;
 
-    // The table's parents and children by foreign keys must not be enlisted either.
+    // The table's parents and children by foreign keys must not be enlisted either. Deleting a parent, for example, could keep
+    // an undo from inserting its child again.
     link.resource.enlistment.admit(entry.neighborhood().collect())
 }

@@ -5,7 +5,8 @@
 //! state for `read_committed`.
 //!
 //! `binding.joined()` is the xid that the session is bound to, or that its local transaction is tagged with. `binding.reads_as()`
-//! is the xid whose undecided changes its reads may see. That is the same one, unless it is a tag that has rolled back.
+//! is the xid whose undecided changes its reads may see. That is the same xid, except that it is `None` if the xid comes from a
+//! tag and its transaction has rolled back.
 
 use super::{
     Session,
@@ -89,7 +90,8 @@ impl Session {
         self.tx.binding.activity().set_running(statement.sql.plan.clone());
         self.announce(&statement);
 
-        // If the statement repeats a failed read with the same values, the write log withdraws that failure.
+        // After Atone has failed a read, its global transaction cannot commit until the read is repeated. The write log checks
+        // whether this statement is that repetition, with the same values.
         self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
 
         // Bind its transaction, and run it.
@@ -144,8 +146,9 @@ impl Session {
         let plan = statement.plan();
 
         // At REPEATABLE READ, the transaction's snapshot may hold an undecided change (`may_hide`), which later reads replace
-        // with its before image. They must not do so for a row that the transaction has changed itself. The count in the write's
-        // reply shows whether it has changed all the rows that it may have. With RETURNING the reply has no count.
+        // with its before image. They must not do so for a row that the transaction has changed itself. The proxy knows the keys
+        // of the rows that a write may change. If the count in the reply equals their number, it has changed each of them. With
+        // RETURNING the reply has no count.
         let counts_changes = self.reads.are_checked()
             && plan.is_write()
             && plan.starts_with(&["UPDATE", "DELETE"])

@@ -182,6 +182,7 @@ async fn find_and_wait(
     let expected = ExpectedKeys::of(link, txn, execution, rows).await?;
     let (mut given, mut named) = expected.given();
     // The statement also reaches the tables that inherit from its own (`heirs`), and their rows have lock keys of their own.
+    // The given keys then no longer identify all its rows, so it is treated as if it gave none.
     if rows.intent != Intent::Insert
         && expected.tables.only_entry().is_some_and(|entry| !entry.heirs().is_empty())
     {
@@ -196,6 +197,8 @@ async fn find_and_wait(
         && let Some(computed) = Box::pin(expected.computed(link, txn, proposed)).await?
     {
         // A local write with too many keys to reserve, such as a backfill, closes its tables to new global transactions instead.
+        // This tests the `shared` keys, which are the parent values that the new rows reference. `RowWait` does the same for a
+        // write that matches too many rows.
         if computed.shared.len() >= MAX_KEYS && xid.is_none() {
             txn.reservations.close_tables(computed.tables()).await;
         }

@@ -39,7 +39,8 @@ impl Leader {
             state.failed_writes(committed.xid).any(|write| committed.writes.contains(&write.id))
         });
         if repeats {
-            // If it is not logged, the transaction rolls back.
+            // Nobody waits for this entry. If it is lost, as when the queue is full, the write still counts as failed. That is
+            // safe: the transaction then rolls back instead of committing.
             drop(self.proposer.propose_later(Entry::WritesRepeated(committed)));
         }
     }

@@ -5,9 +5,9 @@
 //! contents can mislead it. Its rendering and spans are never used.
 //!
 //! sqlparser is only a second opinion, because it mistakes modifiers for table names. The write is refused if sqlparser
-//! disagrees. An expression that sqlparser cannot parse does not count as a disagreement. It then gets the statement's
-//! *skeleton*, which has no expressions (`super::skeleton`). An `Omission` is a part that the skeleton leaves out, with the text
-//! that replaces it.
+//! disagrees. An expression that sqlparser cannot parse does not count as a disagreement. In that case sqlparser is given
+//! the statement's *skeleton* instead, which has no expressions (`super::skeleton`). An `Omission` is a part that the skeleton
+//! leaves out, with the text that replaces it.
 //!
 //! The caller passes only writes of the basic forms. So a join, IGNORE or a similar clause in sqlparser's tree is a disagreement
 //! too.

@@ -19,6 +19,9 @@ pub(super) fn refuse_forbidden(
     let refuse = |what: &str| Err(Unsupported::new(what));
     let all = outline.cursor();
     let modifiers = outline.part(&write.modifiers);
+
+    // With DELAYED, the server may insert the rows after its reply. DELETE HISTORY removes the old row versions of MariaDB's
+    // system-versioned tables, which an image query does not return.
     if modifiers.has("DELAYED") {
         return refuse("INSERT DELAYED (leave out DELAYED)");
     } else if modifiers.has("HISTORY") {
@@ -48,8 +51,10 @@ pub(super) fn refuse_forbidden(
         return refuse("a write with a SET_VAR optimizer hint");
     }
 
-    // The proxy cannot tell which rows a subquery with FOR UPDATE or FOR SHARE locks. Such a clause is allowed only if a subquery
-    // reads the target table, because job queues pick the rows to write in that way.
+    // The proxy cannot tell which rows a subquery with FOR UPDATE or FOR SHARE locks, so it cannot take global locks on them. A
+    // job queue uses such a subquery on the target table to pick the rows to write, and those get global locks as written rows.
+    // To allow that, the write passes if any subquery starts with a table of the target's name, whichever subquery has the
+    // clause.
     let reads_own = |block: &Block| {
         let first = block.sources.first().and_then(|source| outline.part(source.table()?).last_name());
         !block.verb.writes() && first.as_ref() == Some(&table.name)
