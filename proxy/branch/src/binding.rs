@@ -231,8 +231,8 @@ impl Binding {
         self.committed == Some(xid)
     }
 
-    /// Whether Atone has failed a write under a trace's xid, although that transaction has committed. The write must then run again,
-    /// and will be a local one.
+    /// Whether a failed write was a late one: it had presumed that its inherited xid was active, but that transaction has
+    /// committed. The write must then run again, and will be a local one.
     pub async fn has_refused_late_write(&mut self) -> bool {
         let Some(xid) = self.xid() else { return false };
         std::mem::take(&mut self.is_presumed_active)
@@ -284,7 +284,8 @@ impl Binding {
             loop {
                 self.poll_timer.sleep(POLL_INTERVAL).await;
 
-                // Keep waiting while the transaction has one of these statuses, and while the coordinator cannot be asked.
+                // Keep waiting while the transaction is active or has committed, since no undo then needs the row locks. Also
+                // wait while the coordinator cannot be asked.
                 let open = [TxStatus::Active, TxStatus::Committed];
                 let status = Box::pin(self.resource.coordinator.status(bound.xid)).await;
                 if status.is_ok_and(|status| status.is_none_or(|(status, _)| !open.contains(&status))) {

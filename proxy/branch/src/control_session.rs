@@ -44,7 +44,8 @@ pub trait ControlSession {
     /// session's account insert undo records.
     fn prepare_to_enter(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
 
-    /// Runs `sql`, which is an INSERT into the proxy's own `table`, such as the outbox or the barrier. It runs in the session's
+    /// Runs `sql`, which is an INSERT into the proxy's own `table`, such as the *outbox* of messages to deliver, or the
+    /// *barrier*, in which a service records the calls that it has handled so as to skip repeated ones. It runs in the session's
     /// local transaction. Returns whether it added a row.
     fn insert(
         &mut self,

@@ -17,6 +17,9 @@
 //! committed, a write under it is a *late write*, and runs as a local one. An autocommit write that the proxy can repeat skips
 //! that question. If its Register is then refused because of the commit, the proxy runs it again as a local write.
 //!
+//! A tag is *stale* if the application has prepared a statement with one request's comment, and reuses it for later requests.
+//! Such a write would pass for a late one, and escape its real transaction (`crate::lost_tags`).
+//!
 //! `Carried` is what the lexer has found in one SQL text: its xids, its assignments to `atone.xid`, and its trace.
 
 use crate::binding::Tag;
@@ -134,7 +137,8 @@ pub async fn follow<S: ControlSession>(
     }
 
     // Case 2. The write presumes that the transaction is active, which saves a request to the coordinator. It does not if the
-    // session has joined a transaction, knows of the commit, or has seen another xid since, which suggests a stale tag.
+    // session has joined a transaction, knows of the commit, or has last received a text with another xid, which suggests a stale
+    // tag.
     if tag.inherited
         && access == Access::RepeatableWrite
         && joined.is_none()

@@ -69,8 +69,8 @@ pub(crate) const MAX_REQUEST: usize = 16 << 20;
 
 /// Timeout of a call, including retries.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The registration of a branch may take this much longer for each key. The coordinators do its work even if its caller has given
-/// up.
+/// The registration of a branch may take this much longer for each key. A large branch could otherwise time out on busy
+/// coordinators, although they go on to register it.
 const TIMEOUT_PER_KEY: Duration = Duration::from_micros(200);
 /// Timeout of a commit or rollback, which may have to query databases.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -296,7 +296,8 @@ impl Client {
     }
 
     /// Like [`Self::begin`], but returns as soon as the leader knows the transaction, before it is logged. If that leader fails
-    /// within a few milliseconds, the xid is unknown until this client has reached the next leader.
+    /// within a few milliseconds, the next one does not know the xid until this client has reached it, and has sent the begin
+    /// again.
     pub async fn begin_pipelined(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
         self.begin_as("", None, xid, name, timeout).await
     }
@@ -462,7 +463,8 @@ impl Client {
         let _ = self.shared.verifier.set(verifier);
     }
 
-    /// From now on an account can commit only the transactions that it has begun, and no other account can commit those.
+    /// From now on, each begin records its account, and only that account can commit the transaction, through whichever proxy.
+    /// This proxy's accounts also cannot commit a transaction that has recorded no account.
     pub fn restrict_commits(&self) {
         self.shared.restricts_commits.store(true, Ordering::Relaxed);
     }

@@ -62,7 +62,8 @@ impl<'a> MissingParent<'a> {
 
 impl KeyTest for MissingParent<'_> {
     /// Whether this key of a parent table may be the missing value. It must be an existence lock. If the words cannot be
-    /// compared, every such lock counts.
+    /// compared, every such lock counts. So does a lock whose value is longer than `MAX_SHOWN`, because the server's message may
+    /// have cut that off.
     fn may_be(&self, key: &LockKey) -> bool {
         let shown = Some(key.shown()).filter(|shown| shown.len() <= MAX_SHOWN).and_then(words_of);
         key.index().starts_with(EXISTENCE)

@@ -50,7 +50,8 @@ pub struct Finding {
     purpose: Purpose,
     /// The tables that it was asked about.
     tables: Vec<String>,
-    /// The view was asked about rows whose keys are not known. Only such a statement can starve.
+    /// The view was asked about rows whose keys are not known. Only such a statement can starve, and so get a turn: any new
+    /// writer of its tables may fail it again.
     has_unknown_keys: bool,
 }
 
@@ -62,7 +63,8 @@ pub(crate) enum Purpose {
     Keys(Moment, Changes),
     /// The statement has read rows, in a snapshot that was taken within this window. An undo would take back what it has read.
     Read(Window, RowLocks),
-    /// It holds the row locks that matter, and only the writers' global locks must end. An undo is harmless.
+    /// The caller only needs the present global locks in these tables to end, as before a turn, or when it has locked rows whose
+    /// keys it does not know. An undo ends them as a commit does, and so is harmless.
     Holders,
 }
 
@@ -240,7 +242,8 @@ impl LockCheck<'_> {
         let mut waited = self.follow_writers(&mut finding, wait).await;
 
         // The leader ends the wait of a session with row locks as soon as a rollback is decided. But the undo rarely needs those
-        // locks, and the read can run again after it. The leader keeps this second wait short, and ends it in a cycle.
+        // locks, and the read can run again after it. So wait a second time, now for the undo. The leader keeps this wait short,
+        // and ends it if the undo in turn waits for this session.
         if let Purpose::Read(_, locks @ RowLocks::HeldByRepeatingRead) = finding.purpose
             && let Some(writer) = waited.as_ref().err().and_then(MissError::rolling_back_writer)
         {
@@ -251,8 +254,8 @@ impl LockCheck<'_> {
             }
         }
 
-        // Count the failure towards a turn. A check without a wait only probes, and an undo is harmless to a check for holders,
-        // so neither counts.
+        // Count the failure towards a turn. A caller that passes no `wait` only asks whether there are writers, and an undo is
+        // harmless to a check for holders. Neither counts.
         let failure_counts = !wait.is_zero() && !matches!(finding.purpose, Purpose::Holders);
         if failure_counts && finding.has_unknown_keys && waited.as_ref().is_err_and(MissError::is_transient) {
             self.turn.note_failure(&finding.tables);
@@ -300,7 +303,8 @@ impl LockCheck<'_> {
             if let Purpose::Holders = finding.purpose {
                 self.refuse_on_replica().map_err(MissError::Lock)?;
             }
-            // The reader's own changes may have been undone. The leader refuses its check with the reason.
+            // If the reader's own transaction has rolled back, its changes may have been undone, so the result cannot stand. The
+            // leader is asked all the same, because its refusal tells the client why the transaction has rolled back.
             if let Some(own) = self.xid
                 && is_known_rolled_back(self.undecided, own)
             {
@@ -367,7 +371,9 @@ impl LockCheck<'_> {
     /// Like [`Self::await_writers`] for a read, but waits only until each writer's first branch is `read_wait` old, or until the wait
     /// closes a cycle. [`MissError::Undone`] then also means that a writer is still undecided.
     ///
-    /// Applications free a lock or queue a job after their *local* commit. This wait lets the next reader see that commit.
+    /// Before images alone would hide a *local* commit that the application has already acted on. For example, it commits a
+    /// branch and then frees a lock outside the database, whose next holder expects to see the change. This wait gives the global
+    /// commit time to follow.
     pub async fn await_writers_briefly(
         &mut self,
         mut finding: Finding,
@@ -401,6 +407,7 @@ impl LockCheck<'_> {
             .await
             .map_err(MissError::Lock)?;
 
+        // `decisions` lists only the writers that have not committed.
         let young_have_committed = decisions == Default::default();
         if old.is_empty() && young_have_committed {
             // This asks the view again.

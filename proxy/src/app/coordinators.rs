@@ -140,8 +140,8 @@ impl Coordinators {
     }
 
     /// Checks that the coordinator would accept these databases, because one refused database makes it refuse the whole
-    /// connection. A name that is already served is left out, because only replacing that database can show whether the new one
-    /// is accepted.
+    /// connection. A name that is already served is left out. The coordinator refuses two different databases under one name, so
+    /// the new one could clash with the one that it is about to replace.
     pub(crate) async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {
         let mut resources = announced(backends);
         if let Some(connection) = self.open.get(tenant) {

@@ -67,8 +67,9 @@ impl LogPosition {
     /// For example, run A has applied entry 900. The node is restored from a backup that ends at 500, and begins run B with
     /// `since` 500. The entries 501 to 900 of run A are lost, even when B has reached 1,000.
     pub fn lacks(&self, entry: u64, run: &str) -> bool {
-        // Find the run that followed `run`. If `run` is not listed, take the oldest known run. Past the list's end is the current
-        // one.
+        // The run that followed `run` must have begun at `entry` or above. That is the next one in `former`, or the current one
+        // at the end of that list. A run that is not listed is older than all known ones, or was lost in a restore, so the oldest
+        // known run is tested. With several nodes `former` is empty, and that is the current run.
         let later = self.former.iter().position(|(former, _)| former == run).map_or(0, |at| at + 1);
         self.run != run && self.former.get(later).map_or(self.since, |(_, since)| *since) < entry
     }

@@ -41,7 +41,8 @@ pub(super) async fn set(
     Ok(Json(api::Primary { resource, primary }))
 }
 
-/// Makes the cluster stop expecting a database that has no proxy. Replies with the databases that remain.
+/// Retires a database that is no longer used. The cluster lists every database that a proxy has served, and reports one without a
+/// proxy as a problem, until it is retired. Replies with the databases that remain.
 pub(super) async fn retire(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

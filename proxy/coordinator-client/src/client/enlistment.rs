@@ -8,7 +8,8 @@ use atone_protocol::enlistment::{EnlistmentRequest, LEASE, Lease, LeaseRequest};
 use atone_protocol::messages::{Answer, Request};
 
 impl Client {
-    /// Enlists tables, and waits until they can be locked.
+    /// Enlists tables, and waits until they can get global locks. By then each proxy with a lease has learned of them and has
+    /// finished its unchecked writes to them, or has lost its lease.
     pub async fn enlist_tables(&self, resource: &str, tables: Vec<String>) -> Result<(), CallError> {
         let request = EnlistmentRequest::Enlist { resource: resource.to_owned(), tables };
         match self.call(Request::Enlistment(request), TIMEOUT).await? {

@@ -31,7 +31,8 @@ impl Client {
         })
     }
 
-    /// Reserves keys at the leader without queueing. It is not awaited, and may be lost.
+    /// Tells the leader of a hold, which it records without queueing. It is not awaited, and may be lost. That is safe, because a
+    /// reservation only avoids errors: the branch's global lock protects the row.
     pub fn hold(&self, reserve: Reserve) {
         self.announce_users_if_ddl(&reserve);
         if self.connected() {

@@ -13,7 +13,9 @@ use mysql_async::{Conn, prelude::Queryable};
 const MYSQL: &str = "SELECT User, Host, ssl_type <> '', ssl_type IN ('X509', 'SPECIFIED'), \
     plugin IN ('auth_socket', 'unix_socket'), COALESCE(authentication_string, ''), \
     @@global.require_secure_transport + 0 FROM mysql.user WHERE User NOT IN ('mysql.sys', 'mysql.session', 'mysql.infoschema')";
-/// MariaDB's view `mysql.user` shows only one of an account's authentication methods. Roles have no host.
+/// The same columns on MariaDB. They come from `global_priv`, because the view `mysql.user` shows only one of an account's
+/// authentication methods. There, `ssl_type` is 1 for REQUIRE SSL, and higher if a certificate is required. `Host <> ''` leaves
+/// out roles.
 const MARIADB: &str = "SELECT User, Host, COALESCE(JSON_VALUE(Priv, '$.ssl_type'), 0) > 0, \
     COALESCE(JSON_VALUE(Priv, '$.ssl_type'), 0) > 1, \
     JSON_SEARCH(Priv, 'one', 'unix_socket') IS NOT NULL OR JSON_SEARCH(Priv, 'one', 'auth_socket') IS NOT NULL, \

@@ -13,8 +13,12 @@ const UNKNOWN: u16 = 1397;
 /// XA_RBROLLBACK: MariaDB's answer for a prepared transaction that has changed nothing, or that was rolled back.
 const ROLLED_BACK: u16 = 1402;
 
-/// Checks that the server can serve XA branches. It fails on Galera, if a prepared transaction would stay attached to its
-/// session, or if the service account cannot list prepared transactions.
+/// Checks that the server can serve XA branches. It must not be a Galera node, and the service account must be able to list
+/// prepared transactions.
+///
+/// A prepared transaction must also be *detached* from its session, so that the client can go on and the service account can
+/// finish it. MySQL needs `xa_detach_on_prepare` for that. MariaDB does it under `pseudo_slave_mode`, which the proxy sets for
+/// the prepare, so nothing is checked there.
 pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<(), BackendError> {
     let wrap = |source| BackendError::database(name, source);
     let is_galera = is_globally_on(conn, "wsrep_on").await.map_err(wrap)?;

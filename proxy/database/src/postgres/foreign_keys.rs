@@ -151,6 +151,7 @@ impl Pair {
     fn compared_as(&self, own: &KeyColumn) -> Option<Type> {
         let child = self.child.base_type;
         let parent = self.parent.base_type;
+        // Across a foreign key, every whole number gets the same eight bytes, whether it is an integer or a `numeric`.
         let integer_references_numeric = INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
         let are_comparable = alike(child, parent) || integer_references_numeric;
         if !self.deterministic || !are_comparable || !SIMPLE.contains(&own.base_type) {
@@ -188,6 +189,7 @@ impl Link {
         let key =
             referenced_key(self.pairs.iter().map(|pair| pair.parent.name.clone()).zip(0..).collect(), false);
         let part = |pair: &Pair| {
+            // A column that cannot be compared is taken as raw bytes, which only show whether its value has changed.
             let kind = pair.compared_as(self.own(pair)).unwrap_or(Type::BYTEA);
             let kind = Some(ColumnKind::Postgres(format!("pg_catalog.{}", kind.name())));
             DerivedPart { value: self.own(pair).name.clone(), kind, prefix: None }

@@ -68,7 +68,8 @@ impl Postgres {
     ///
     /// * `rows` are the images whose values the undo sends to the server. These are all before images, and also the after images
     ///   if the undo finds rows by a value of an unlisted type.
-    /// * `rows_before_branch` has only the images of rows as they were before the branch.
+    /// * `rows_before_branch` has only the images of rows as they were before the branch. Only those go into the temporary copy,
+    ///   where two versions of one row would clash in a unique index.
     /// * `statements` are the kinds of statements that the undo would run.
     #[dyn_future]
     pub async fn rehearse(
@@ -217,8 +218,8 @@ impl Rehearsal<'_> {
         let create = format!(
             "CREATE TEMPORARY TABLE atone_copy (LIKE {name} INCLUDING INDEXES INCLUDING GENERATED INCLUDING CONSTRAINTS)"
         );
-        // Statements that run as the table's owner go through a function, which takes their three texts as parameters too. The `+
-        // 2` leaves room for them.
+        // Statements that run as the table's owner go through a function, which takes their three texts as parameters too.
+        // Counting two more values for each row leaves room for them.
         for rows in rows.chunks(rows_per_query(self.table.columns.len() + 2)) {
             let source = images(self.table, self.layout, rows.len());
             let insert = format!("INSERT INTO pg_temp.atone_copy ({columns}) SELECT {columns} FROM {source}");

@@ -29,6 +29,10 @@ use tokio_postgres::types::Type;
 /// `trusted` has the roles that have the owner's rights already, or are trusted. A schema is ruled out if any other role owns it
 /// or may create in it. A function or operator of another role rules it out too, since it may stem from a time when that role
 /// could create there.
+///
+/// The pattern leaves out the server's own schemas, and one named `$user`, which means something else in a path. `code` has the
+/// schemas with user-defined functions or operators. The role `pg_database_owner`, which owns `public` by default, stands for the
+/// database's owner. The path gets at most 32 schemas, and code finds nothing in the rest without naming them.
 const SAFE_SCHEMAS: &str = "WITH t AS (SELECT relowner, relnamespace FROM pg_class WHERE oid = to_regclass($1)), \
     trusted AS MATERIALIZED (SELECT r.oid FROM pg_roles r, t WHERE r.rolsuper OR pg_has_role(r.oid, t.relowner, 'MEMBER') \
         OR pg_has_role(r.oid, current_user, 'MEMBER') OR r.rolname::text = ANY ($2)), \
@@ -42,7 +46,8 @@ const SAFE_SCHEMAS: &str = "WITH t AS (SELECT relowner, relnamespace FROM pg_cla
             THEN (SELECT datdba FROM pg_database WHERE datname = current_database()) ELSE author END NOT IN (TABLE trusted)) \
     ORDER BY n.oid <> t.relnamespace, n.nspname <> 'public', n.oid NOT IN (SELECT extnamespace FROM pg_extension), n.nspname LIMIT 32";
 
-/// Takes back the settings of a [`Runner`].
+/// Takes back the settings of a [`Runner`]. `DateStyle` has two parts, and `'ISO'` sets only the output format. `RESET` first
+/// restores the other, the order of day and month.
 const RESTORE: &str = "SET search_path = pg_catalog; SET TimeZone = 'UTC'; RESET DateStyle; SET DateStyle = 'ISO'; RESET IntervalStyle";
 
 /// The advice in the error message if a table's code fails for the proxy.

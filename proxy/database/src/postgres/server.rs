@@ -33,6 +33,8 @@ impl Server for Postgres {
         let identity = match self.identity_query.identify(&client).await {
             Ok(identity) => identity,
             Err(error) => match error.as_db_error() {
+                // The query was chosen at startup, as one that the server answered. An SQL error now suggests another kind of
+                // server.
                 Some(error) => {
                     let what = format!("the server type has changed since the proxy started ({error})");
                     return Ok(PrimaryInfo { primary: "unknown".into(), alias: None, refused: Some(what) });
@@ -41,7 +43,8 @@ impl Server for Postgres {
             },
         };
 
-        // The server that is accepted already needs no new check, and a read-only resource accepts any server.
+        // The server that is accepted already needs no new check, and a database that is configured as `read_only` accepts any
+        // server. It stands for a replica, to which the proxy writes nothing.
         let known = identity.name == before.primary && before.refused.is_none();
         let checked =
             if known || self.read_only { Ok(()) } else { check(&client, &self.name, self.lineage).await };

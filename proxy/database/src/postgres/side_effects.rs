@@ -5,7 +5,8 @@
 //!
 //! The same load reads the *stored code*, which is the views, routines, triggers and policies (`super::stored_code`).
 //!
-//! In the queries, `>= 16384` selects the objects that are not built in.
+//! In the queries, `>= 16384` selects the objects that are not built in. `OFFSET 0` changes no result, but keeps the planner from
+//! merging its subquery into the outer query.
 
 use super::stored_code::{self, stored_code_versions};
 use super::{Postgres, owner_function::others_functions, partition_names::PartitionNames};
@@ -20,6 +21,9 @@ use tokio_postgres::{Error, Row};
 
 /// Domains whose CHECK uses user-defined objects, and all types built from them: arrays, ranges, domains and composites. `class`
 /// and `part` are the `classid` and `objid` under which `pg_depend` lists what each one uses. Usually there are none.
+///
+/// Every CHECK depends on its own domain, which `refobjid <> contypid` leaves out. `pg_depend` lists no built-in objects, so any
+/// other row is a user-defined one. A composite type is listed under its `pg_class` row, whose `reltype` is the type.
 const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
     SELECT contypid, k.tableoid, k.oid FROM pg_constraint k WHERE contypid >= 16384 AND \
         (SELECT true FROM pg_depend WHERE classid = k.tableoid AND objid = k.oid AND refobjid <> contypid LIMIT 1) \
@@ -27,14 +31,16 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// Returns two fingerprints of the catalog. Like `OBJECTS`, its text must follow that of `CHECKED`.
+/// Returns two fingerprints of the catalog. This query and `OBJECTS` read `checked`, so each is sent with `CHECKED` in front of
+/// it.
 ///
 /// The first covers [`OBJECTS`], [`PARTITIONS`] and the stored code, and is much cheaper to compute than those. It is the number
 /// of their catalog rows with the sum of their `xmin`, which DDL changes.
 ///
 /// The second is the fingerprint of the *names*. It covers the objects that may take the place of another one with the same name
-/// on a search path: operators, and the types and functions whose name is not unique. Each table and view has a type of its name.
-/// Temporary objects are left out, and `typarray <> 0` leaves out array types.
+/// on a search path: operators, and the types and functions whose name is not unique. Each table and view has a type of its name,
+/// and so is covered too. The fingerprint is the XOR of a hash of each name, whose seed is the object's OID and schema. Temporary
+/// objects are left out, and `typarray <> 0` leaves out array types.
 ///
 /// `others_functions!` is `pg_proc` without the proxies' own temporary functions. `stored_code_versions!` adds the catalog rows
 /// of the stored code.
@@ -61,13 +67,15 @@ const VERSION: &str = concat!(
 );
 
 /// Returns each object's OID, name, role, flag, body, dependencies, and whether it only computes. A function only computes if it
-/// is IMMUTABLE, and either belongs to an extension or has a body that uses no table or other function. The `role` is the kind of
-/// object. The `flag` says that a routine can be called like a column, as `t.name`, that a view locks rows, or that a cast may be
-/// implicit.
+/// is IMMUTABLE, and either belongs to an extension or has a body that uses no table or other function. The test for that is
+/// cautious: the body must have no `(`, and none of the words FROM, TABLE and EXECUTE. The `role` is the kind of object. The
+/// `flag` says that a routine can be called like a column, as `t.name`, that a view locks rows, or that a cast may be implicit.
 ///
 /// Parse trees are searched in their stored form, because deparsing them would wait for table locks. There, `:commandType` is 2
 /// for UPDATE, 3 for INSERT, 4 for DELETE and 5 for MERGE. A routine whose body is such a tree gets a short text with the same
 /// effects, such as `update _;`.
+///
+/// A view's query is its rule for SELECT (`ev_type = '1'`). Trigger functions are left out, because a query cannot call them.
 const OBJECTS: &str = concat!(
     "SELECT o.oid, o.name::text AS name, o.role, o.flag, o.body, \
         ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384) AS uses, \
@@ -91,7 +99,8 @@ const OBJECTS: &str = concat!(
     ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384"
 );
 
-/// The tables whose rows may be locked under another name: partitions, and tables from which others inherit.
+/// The tables whose rows may be locked under another name: a partition's are locked under the name of its root. A table from
+/// which others inherit shows their rows too, which are locked under their own names.
 const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind IN ('r', 'p') \
     UNION SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhparent WHERE relkind = 'r'";
 

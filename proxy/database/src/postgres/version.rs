@@ -72,14 +72,15 @@ macro_rules! version_of {
 
 /// The OID `$1`, and the version of that table.
 pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
-/// The OID and version of each of the tables named in `$1`, for an undo that sends its statements together and cannot wait for a
-/// check. It aborts the transaction unless all are simple.
+/// The OID and version of each of the tables named in `$1`, for an undo that sends its statements together. Those would run
+/// before the proxy has seen this result, so the query itself aborts the transaction unless all tables are simple.
 ///
 /// The undo may run code that a table's owner has chosen, so the query also checks the owners. `$2` is the role as which the undo
 /// runs, and each table must belong to it. It is NULL if the undo runs as the service account. Each owner must then be one of the
 /// trusted roles `$3`, or have the service account's privileges anyway.
 ///
-/// The abort is a division by zero.
+/// The abort is a division by zero, since `false::int4` is 0. `c` and `t` are the same row of `pg_class`, under the names that
+/// the two macros expect. `OFFSET 0` keeps its lookup a subquery that runs once for each name.
 pub(super) const OF_SIMPLE: &str = concat!(
     "SELECT c.oid, ",
     version_of_c!(),
@@ -100,7 +101,9 @@ pub(super) const OF_SIMPLE: &str = concat!(
 /// 4. Whether any trigger in the database is deferrable.
 /// 5. Whether the table is simple.
 ///
-/// 16384 is the first OID of user-defined objects, so built-in types are left out.
+/// 16384 is the first OID of user-defined objects, so built-in types are left out. `tgconstrrelid` is the table at the other end
+/// of a foreign key, which that key's internal triggers name. `pg_statistic_ext` has the extended statistics, which may be on
+/// expressions.
 pub(super) const WITH_SURROUNDINGS: &str = concat!(
     "SELECT t.oid, ",
     version_of!("t.oid"),

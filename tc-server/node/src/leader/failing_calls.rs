@@ -1,7 +1,9 @@
 //! The calls for saga steps and TCC branches that keep failing.
 //!
-//! The leader calls HTTP services, the *targets*, for such branches, and repeats a call until it succeeds. This list lets the
-//! health pages show a target that is down. A `Step` names one call of a transaction.
+//! Such work has no undo record, and is done by HTTP services, the *targets*. A *saga* is a sequence of calls, each with another
+//! that compensates it. In *TCC* (try, confirm, cancel), a service reserves something, and is told after the decision to confirm
+//! or cancel that. The leader makes these calls, and repeats one that fails. This list lets the health pages show a target that
+//! is down. A `Step` names one call of a transaction.
 
 use atone_protocol::{Xid, targets::Failure};
 use atone_tc_server_management::api::DeliveryProblem;
@@ -35,7 +37,8 @@ impl FailingCalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One problem for each target, with the number of its failing calls and the details of the oldest transaction.
+    /// One problem for each target, with the number of its failing calls and the details of the oldest transaction. That one
+    /// comes first, because xids sort by their begin time.
     pub(crate) fn by_target(&self, state: &State) -> Vec<DeliveryProblem> {
         let mut targets = BTreeMap::new();
         for ((xid, step), FailingCall { target, error, since }) in self.lock().iter() {

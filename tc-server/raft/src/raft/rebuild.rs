@@ -38,7 +38,8 @@ pub struct Rebuild {
 }
 
 /// The first command of the new cluster. Its entry `Rebuilt` puts all undecided transactions in doubt, because their decisions
-/// may have been lost. It does not advance the clock.
+/// may have been lost. `Upgrade` first raises the log's format, so that it allows that entry. The state's clock never goes back,
+/// so `at: 0` leaves it as it is.
 fn command() -> Command {
     Command { at: 0, entries: vec![Entry::Upgrade { format: FORMAT }, Entry::Rebuilt] }
 }
@@ -65,6 +66,7 @@ impl Rebuild {
                 state.command(entry.log_id.leader_id.term, command.clone());
             }
         }
+        // The term matters only for a command that names its leader's term, which this one does not.
         state.command(0, command());
         Ok(Self { directory, loaded, identity, voters, state })
     }
@@ -108,7 +110,7 @@ impl Rebuild {
         // `last + 2` is the index of the second of those two entries.
         self.loaded.segments.append(&records, last + 2)?;
 
-        // The identity changes last.
+        // The identity changes last, so that the new cluster's id never goes with a log that still has the old members.
         self.directory.become_node(&me)?;
         Ok(me.cluster)
     }

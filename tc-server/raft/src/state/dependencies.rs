@@ -76,7 +76,8 @@ impl State {
         let is_blocked =
             failed.writer.and_then(|writer| self.transaction(writer)).is_some_and(|tx| tx.is_blocked());
 
-        // The text is part of the replicated state. So it mentions a blocked writer only if the log's format is recent enough.
+        // The reason becomes part of the replicated state, so a replay of an old log must give the same text as the release that
+        // wrote it. Before log format 9, the text did not mention a blocked writer.
         let names_blocked = is_blocked && self.names_blocked_writers();
         Some(Refusal::ReadUndone {
             reason: if names_blocked { failed.blocked_failure() } else { failed.failure() },

@@ -9,8 +9,9 @@ impl Table {
     /// The reason why the proxy cannot find the rows that a REPLACE or an ON DUPLICATE KEY UPDATE would conflict with. `None` if
     /// it can find them.
     pub fn conflicts_unknown(&self) -> Option<String> {
-        // The values of such an index cannot be compared (`ANY_VALUE`), or depend on a column that the server updates by itself
-        // (`timed`).
+        // The statement's values do not show which row conflicts in such an index. Either the proxy cannot compare its values as
+        // the server does, which the suffix `ANY_VALUE` of its name marks. Or they depend on a column that the server sets by
+        // itself (`timed`), as with `ON UPDATE CURRENT_TIMESTAMP`.
         let is_unknown = |index: &&Derived| {
             index.name.ends_with(ANY_VALUE) || index.locked == Locked::WithRow && index.timed
         };
@@ -20,6 +21,8 @@ impl Table {
                 "its unique index {} is multi-valued, or follows from an automatic timestamp",
                 index.name
             ),
+            // In a table without a key, the proxy looks only for rows that equal the new ones. A row that conflicts in one unique
+            // index may differ in its other columns, and would be missed.
             None if self.is_keyless() && has_unique_index => {
                 "it has a unique index but no primary key".into()
             }

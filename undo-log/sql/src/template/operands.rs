@@ -193,8 +193,9 @@ impl Operands {
             // The marker can include the sign only if that touches its number.
             kind == ValueKind::Number && previous.end == token.start
         } else if follows_plus_or_minus {
-            // The plus or minus stays in the template. After a keyword that is not known here, as in `ORDER BY -1`, it may be a
-            // sign all the same. After a comma it is the sign of a list item that must be kept.
+            // The plus or minus stays in the template, and only the literal is replaced, so `n - 1` becomes `n - ?`. That also
+            // happens to a sign after a keyword that is not known here: `ORDER BY -1` becomes `ORDER BY -?`. After a comma the
+            // literal is kept. Its list is then not one of operands, or `is_sign` would be true.
             kind != ValueKind::Null && before.is_some_and(|before| !before.is_punct(sql, b','))
         } else {
             self.precedes_operand(sql, previous, kind)

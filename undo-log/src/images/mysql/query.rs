@@ -103,6 +103,8 @@ pub fn lock_matching(sql: &str, write: &Write, params: Option<&[Literal]>) -> St
         }
     }
     let target = &sql[write.target.clone()];
+    // Counting the rows keeps them from being sent. `LIMIT 1` overrides the session's `sql_select_limit`, and the newline ends a
+    // `-- comment` in the tail.
     format!("{with}SELECT COUNT(*) FROM (SELECT 1 FROM {target} {tail}\nFOR UPDATE) locked LIMIT 1")
 }
 

@@ -32,7 +32,7 @@ pub const STAMP: &str = "pg_catalog.encode(pg_catalog.timestamptz_send(nullif('n
 
 impl Columns {
     /// The first extra column: the OID of the table that this name means in the session. `$atone$` is a dollar quote around the
-    /// name.
+    /// name. The spaces keep a `$` in the name from running into that quote, and the cast to `regclass` ignores them.
     fn named_table(self, name: &str) -> String {
         let oid = format!("$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid");
         if !self.stamp {

@@ -115,7 +115,8 @@ fn family_of(kind: &ColumnKind) -> Option<(&str, &'static Family)> {
 
 /// Converts an argument to the binary format of the column's type, which has this `name` and belongs to this `family`.
 fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<Datum> {
-    // A parameter of another type, such as `character`, would choose another operator. The binary form of a text is the text.
+    // A `text` or `varchar` parameter has the same bytes in both formats, so it is parsed as text below. Any other declared type
+    // must be in the column's family. One such as `character` would make the server choose another operator.
     if TEXT_OIDS.contains(&argument.kind) {
         argument.binary = false;
     } else if !INFERRED_OIDS.contains(&argument.kind) && !family.oids.contains(&argument.kind) {
@@ -123,7 +124,8 @@ fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<
     }
     let value = argument.value.as_ref();
     match name {
-        // The server would compare as `float8`, in which so long a number may equal several integers.
+        // The server would compare as `float8`, in which so long a number may equal several integers. This tests the text format.
+        // A binary `float8` has eight bytes and passes, but `into_binary` gives `None` for it.
         _ if argument.kind == FLOAT8 && value.len() > EXACT_DIGITS => None,
         "bool" => match (argument.binary, value) {
             (true, [0]) | (false, b"f" | b"false" | b"FALSE" | b"0") => Some([0].into()),

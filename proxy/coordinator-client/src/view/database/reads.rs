@@ -1,4 +1,4 @@
-//! Which branches a statement may have seen, and whom a session should wait for before a read.
+//! Which branches a statement may have seen, and which transactions hold given keys.
 //!
 //! The answers come from the lock view, the proxy's copy of the global locks. A `Moment` is a time on the view's logical clock,
 //! and a `Window` is two moments around a statement's snapshot. A statement may have seen a branch that was undecided at any time
@@ -260,7 +260,7 @@ impl Database {
             && self.split_commits_since(since, |branch| branch.written_tables().any(is_named)).is_empty()
     }
 
-    /// Whether a *namesake* may have had uncommitted changes after `since`. That is a table which has one of these names, but is
+    /// Whether a *namesake* may have had undecided changes after `since`. That is a table which has one of these names, but is
     /// not among the `known` ones, such as `archive.orders` beside `shop.orders`.
     pub fn has_changed_namesake(
         &self,
@@ -337,7 +337,8 @@ impl Database {
         );
         if changes == Changes::Visible {
             // A branch from after the window counts too, since that is the one which the snapshot lacks. `taken_in` is the global
-            // transaction in which the snapshot was taken, whose branches are the reader's own.
+            // transaction in which the snapshot was taken, whose branches are the reader's own. They stay so after its commit,
+            // when the statement no longer has that `xid`.
             let concerns = |branch: &Branch| {
                 Some(branch.xid) != window.taken_in
                     && rows.clone().any(|one| branch.key_among(one, changes).is_some())

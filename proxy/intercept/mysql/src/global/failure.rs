@@ -96,7 +96,8 @@ pub(crate) async fn no_table(
     }
     let plan = statement.plan();
 
-    // Only a write to that one temporary table, without a locking read, can be relayed.
+    // Only a write to that one temporary table, without a locking read, can be relayed. A join or a locking read may write or
+    // lock rows of real tables, which a relayed statement would do without any check for global locks.
     let can_be_relayed =
         is_temporary(&shown) && !plan.may_lock() && plan.write().is_ok_and(|write| write.join.is_none());
     if !can_be_relayed {

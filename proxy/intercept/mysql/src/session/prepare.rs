@@ -60,7 +60,9 @@ pub(crate) async fn prepare(
     // statement it is a placeholder.
     let mut instead = control.as_ref().map(|control| placeholder(control, command));
 
-    // Any other text has up to two edits: the secret of its xid is masked, and variables replace ROW_COUNT() and FOUND_ROWS().
+    // Any other text has up to two edits. The end of its xid is *masked*, because the server logs statements, and whoever has a
+    // whole xid can join the transaction. Calls of ROW_COUNT() and FOUND_ROWS() are *pinned*: they read user variables instead,
+    // because the proxy's own queries overwrite the server's values.
     let masked = sql.masked_text(&carried.tags);
     let is_masked = masked.is_some();
     if let Some(masked) = masked.map(Bytes::from) {

@@ -29,6 +29,7 @@ pub(crate) async fn follow_xa(
 ) -> Result<(), Halt> {
     let command = &statement.command;
     let plan = statement.plan();
+    // Without its text, a statement cannot be classified. In a global transaction it then fails, and so needs no XA transaction.
     if !command.runs_sql() || matches!(statement.body, Body::Oversized | Body::Missing) {
         return Ok(());
     }
@@ -45,8 +46,8 @@ pub(crate) async fn follow_xa(
         return Ok(());
     }
 
-    // A multi-statement that concerns an XA transaction is split, and each part comes here by itself. Of any other, only the
-    // effect on `tx.beginning` is noted.
+    // A multi-statement is split if an XA transaction is open or the session has joined an xid, and each part then comes here by
+    // itself. If it is not split, only the effect of its parts on `tx.beginning` is noted.
     if command.is_query() && link.server.multi_statements() && plan.may_be_multi_statement() {
         let concerned = link.server.xa().is_some() || tx.binding.joined().is_some();
         if concerned {
@@ -124,7 +125,7 @@ async fn start_or_end_xa(
     };
 
     // `start_xa` does nothing without an xid, or if the transaction cannot become an XA transaction. A branch that has writes
-    // commits through phase one, which ends its XA transaction. Only one without is committed here.
+    // commits through phase one, which ends its XA transaction. So only an XA transaction without such writes is committed here.
     // An autocommit statement gets an XA transaction only once it turns out to need one, from `run_uncaptured`.
     if effect == XaEffect::UsesRows && !link.state.autocommits() {
         start_xa(link, tx, may_have_written).await

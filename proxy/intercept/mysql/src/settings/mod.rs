@@ -76,7 +76,8 @@ pub(crate) enum IsolationLevel {
 
 /// An SQL expression that lists the changed settings under which a statement may run stored code that the proxy would not find.
 /// MariaDB 12.3 looks for routines in the schemas of `path`. With `enable_cascade_triggers`, a cascade of MySQL 9.7 fires the
-/// child's triggers.
+/// child's triggers. The server runs the text of `/*M!120301 … */` or `/*!90700 … */` only from that release on, so older ones do
+/// not fail on an unknown variable. `CONCAT_WS` skips NULLs, and the first NULL keeps the call valid without either text.
 macro_rules! hidden_code {
     () => {
         "CONCAT_WS(',', NULL /*M!120301 , IF(@@path = 'CURRENT_SCHEMA', NULL, 'path') */ \
@@ -85,7 +86,8 @@ macro_rules! hidden_code {
 }
 pub(crate) use hidden_code;
 
-/// Returns the settings as binary strings, which `character_set_results` does not affect.
+/// Returns the settings as binary strings, which `character_set_results` does not affect. `+ 0` makes sure that a boolean comes
+/// as `0` or `1`, and not as `OFF` or `ON`.
 pub(crate) const SETTINGS_QUERY: &str = concat!(
     "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
     CAST(@@character_set_connection AS BINARY), CAST(",
@@ -168,6 +170,7 @@ impl Settings {
         }
         let lock_wait = lock_wait::read(WAIT, text(8).as_deref());
         if let Err(why) = &lock_wait {
+            // The text becomes the subject of an error message, so the comma closes the advice at the end of `why`.
             unreadable = Some(Unsupported::new(format!("a session whose {why},")));
         }
         let schema = text(7);

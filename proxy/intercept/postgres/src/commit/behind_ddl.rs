@@ -41,7 +41,8 @@ pub(crate) async fn before_images(
         }
     }
 
-    // Read again, while the session waits for the reader's advisory lock.
+    // The first read has been dropped. Read again, while the session waits for the reader's advisory lock. `awaited_reader` takes
+    // that lock, and the end of the read releases it.
     let reader = backend.awaited_reader().await.map_err(CommitError::Backend)?;
     let wait = format!("SELECT pg_catalog.pg_advisory_xact_lock_shared({})", reader.key);
     let (waited, found) = tokio::join!(

@@ -2,15 +2,15 @@
 //! WITH HOLD, and DDL. They run behind a fence (`atone_proxy_isolation::fence`) until their transaction ends.
 //!
 //! A *fence* keeps global transactions out of whole tables. A statement's *reach* is the tables that it may write, which the
-//! service account finds from the names in its text and the session's search path. DDL first waits for its *turn* in the lock
-//! queue (`super::turns`).
+//! service account finds from the names in its text and the session's search path. DDL on known tables takes a *turn* instead
+//! (`super::turns`): it queues for those tables, waits for their present users, and then raises a fence that the turn keeps.
 //!
 //! A statement's plan says what it needs, as a `Need`:
 //!
 //! * `Fence(Follow::Writes)`: a procedure, which needs a fence only if it can commit.
 //! * `Fence(Follow::Parts)`, `Fence(Follow::Schemas)`: DDL on an index or type, or on a schema. The fence covers the tables that
 //!   have that index or type, or are in that schema.
-//! * `Call`: a function, which gets a fence whether or not it commits.
+//! * `Call`: the function of a FunctionCall message, which gets a fence whether or not it commits.
 //! * `Cursor`: a cursor WITH HOLD, whose query runs inside the `COMMIT`. It needs a fence if it is known to write.
 //! * `Turn`: DDL with `CONCURRENTLY`. It gets a turn and no fence, so that others can keep writing.
 //!
@@ -183,7 +183,7 @@ impl Fences {
         }
 
         // Find the tables that it can reach. If the search path is still unknown, get it within the pipeline, except for DDL with
-        // `CONCURRENTLY`, before which nothing may run.
+        // `CONCURRENTLY`, before which nothing may run. Without a path, `reach` looks for the names in every schema.
         let path = match self.path.take() {
             None if need != Need::Turn => path_within(link, txn).await?,
             path => path,
@@ -201,7 +201,8 @@ impl Fences {
         self.wait_and_raise(link, &resource, need, reach).await
     }
 
-    /// Queries the search path with a Sync of its own, because a statement that needs a fence must be first in its pipeline.
+    /// Queries the search path with a Sync of its own, so that the client's statement stays the first of its pipeline. The server
+    /// demands that of DDL with `CONCURRENTLY`, and from release 18 on of a procedure that commits.
     ///
     /// It does nothing if that Sync could end something of the client's: a message is queued or awaits a Sync, or a portal may be
     /// open.

@@ -19,7 +19,8 @@ pub(crate) async fn connect(server: &Upstream) -> io::Result<Packets> {
         b'S' => server.start_tls(database).await,
         // The server does not offer TLS. `uses_tls` fails if `sslmode` requires it.
         b'N' => server.uses_tls(false).map(|_| database),
-        // An error such as too many connections. The server repeats it in full after a startup packet.
+        // An error such as too many connections. If TLS is optional, connect again without it: the server repeats the error after
+        // the startup packet, where it is handled like any other. The other modes allow no plain connection.
         _ if server.mode == SslMode::Prefer => server.connect().await,
         _ => Err(io::Error::other("the server answered the TLS request with an error")),
     }

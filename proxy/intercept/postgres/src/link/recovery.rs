@@ -74,10 +74,12 @@ impl Recovery {
     }
 
     /// The implicit transaction has failed after the client got its last ReadyForQuery. The client's next message gets
-    /// `response`.
+    /// `response`. Such a transaction outlasts a ReadyForQuery if the client has sent a simple Query after Executes, without a
+    /// Sync between them.
     ///
-    /// `at_sync` says that a Sync gets the error too. It is set if the proxy has rolled back because the global transaction does.
-    /// It is not set for an error of the server, which would itself have answered a lone Sync with success.
+    /// `at_sync` says that a Sync gets the error too. It is set if the proxy has rolled back the local transaction, because its
+    /// global one is rolling back. It is not set for an error of the server, which would itself have answered a lone Sync with
+    /// success.
     pub(crate) fn deferred(&mut self, response: Vec<u8>, at_sync: bool) {
         self.deferred = Some(Deferred { response, at_sync });
     }

@@ -241,7 +241,8 @@ impl Outgoing {
                 self.next_frame = incoming.reply_packet;
             } else if end == 0 && self.between_results && here == HEADER + length {
                 // The server flushes between two results, after which its frames continue with the number of the packet. Some
-                // clients expect that numbering.
+                // clients expect that numbering. The codec imitates it only where its own packet begins with the first frame of
+                // the next result (`end == 0`), and has all of that frame. Elsewhere the numbers just continue.
                 self.next_frame = self.next_packet;
             }
 

@@ -8,7 +8,8 @@ use atone_tc_server_raft::state::Millis;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The progress is logged at most this often. A restore to a moment since then is noticed unless this leader fails too.
+/// The time is written to the Raft log at most this often, so the leader may have a newer one only in its memory. It notices a
+/// restore that goes back to between the two. If it fails first, the next leader knows only the logged time, and does not.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How far the check for a restore has come.

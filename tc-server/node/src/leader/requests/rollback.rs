@@ -35,7 +35,8 @@ impl Leader {
         }
 
         // This transaction may have read the rows of another one that is being rolled back. Wait for that undo too, so that the
-        // application's next attempt does not read the same rows.
+        // application's next attempt does not read the same rows. Only proxies of release 0.7.0 report such a *dependency*,
+        // because later ones return committed data. Without one, this returns at once.
         self.await_undo_of_dependency(xid, deadline).await;
         answer
     }

@@ -28,8 +28,9 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
     let mut tokens = stream(sql, mode).peekable();
     let mut last = None;
     let mut text = String::with_capacity(sql.len() * 2);
-    // For each open parenthesis: whether it is inside a function call.
+    // Where the previous token ends.
     let mut end = 0;
+    // For each open parenthesis: whether it is inside a function call.
     let mut open = Vec::new();
     while let Some(token) = tokens.next() {
         let token = &token.ok()?;
