@@ -50,7 +50,8 @@ pub(crate) struct Hidden {
 }
 
 impl Hidden {
-    /// Sorts the rows that a statement has met into those that are still undecided, and the branches that have ended.
+    /// Sorts the rows that a statement has met into those that are still undecided, and the branches that have been undone.
+    /// `TableUses::hidden` lists no rows of committed branches.
     pub(crate) fn among(rows: Vec<MetRow>) -> Self {
         let mut hidden =
             Self { has_all_keys: rows.iter().all(|row| row.evidence == Evidence::Images), ..Self::default() };

@@ -31,7 +31,8 @@ impl Gateways {
         for section in &config.gateways {
             let listener = Arc::new(bind(section.listen, "gateway: listen").await?);
 
-            // The gateway uses the coordinator connection of its tenant.
+            // The gateway uses the coordinator connection of its tenant. The tenant's gateways also share `unrouted`, which
+            // counts the writing requests that match no route, for `atone coverage`.
             let tenant = coordinators.connection(&section.tenant(coordinators.tls.as_deref())?);
             let metrics = Arc::new(GatewayMetrics::default());
             running.all.push((address(&listener)?, metrics.clone()));
@@ -42,6 +43,7 @@ impl Gateways {
                 tenant.unrouted.clone(),
                 running.work.clone(),
             ));
+            // `keep_running` starts the listener's task again if it panics.
             let closing = running.closing.clone();
             keep_running("gateway listener", &running.closing, move || {
                 gateway::serve(one.clone(), listener.clone(), closing.clone())

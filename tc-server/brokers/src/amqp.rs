@@ -108,7 +108,8 @@ impl Transport for Amqp {
                 Ok(Confirmation::Nack(_) | Confirmation::NotRequested) => {
                     "the broker did not accept the message".to_owned()
                 }
-                // RabbitMQ gives this the code of any failed precondition.
+                // A message that is too large fails in every attempt. Only the error's text shows that, because RabbitMQ uses the
+                // same code for any failed precondition.
                 Err(error) if error.to_string().contains("is larger than") => {
                     return Err(Failure::new(FailureKind::Permanent, format!("{TOO_LARGE}: {error}")));
                 }
@@ -118,6 +119,7 @@ impl Transport for Amqp {
         })
     }
 
+    // A broker has no paths below its URL, so it takes only messages, and no calls for TCC branches or saga steps.
     fn has_paths(&self) -> bool {
         false
     }

@@ -12,8 +12,9 @@ pub struct Capacity {
     all: Semaphore,
     /// A repeated attempt holds one of these too.
     retries: Semaphore,
-    /// A call of a saga step or a TCC branch holds one of these too. A burst of them then queues here and not on `all`, so that a
-    /// message never waits behind it.
+    /// A call of a saga step or a TCC branch takes one of these before it asks for one of `all`. There are as many as in `all`,
+    /// so these calls can still use the whole limit. But the rest of a burst queues here, so a message that waits for `all` has
+    /// at most that many of them ahead of it.
     callbacks: Semaphore,
 }
 

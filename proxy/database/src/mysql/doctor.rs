@@ -27,7 +27,8 @@ impl MySql {
             entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
         }
 
-        // List the stored functions, and the views that call one or lock rows. The views are read even if there is no function.
+        // List the stored functions, and the views that call one or lock rows. Without `may_lock`, `read` would skip the views on
+        // a server that has no function. Then note which of these functions the triggers use.
         let may_lock = true;
         let writers = writers::read(&mut conn, &Definitions::default(), may_lock).await.map_err(wrap)?;
         close_quietly(conn).await;

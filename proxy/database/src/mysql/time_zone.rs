@@ -10,8 +10,9 @@ use mysql_async::{Conn, Error, prelude::Queryable};
 /// The server's error number for a time zone or offset that it does not accept.
 pub(super) const UNKNOWN_TIME_ZONE: u16 = 1298;
 
-/// An expression for a session's time zone, which the proxy reads from the writer if the undo will fire a trigger. It is NULL if
-/// that is the server's default, or if both are names of UTC.
+/// An expression for a session's time zone, which the proxy reads from the writer if the undo will fire a trigger. NULL means
+/// that the undo can use the server's default zone: the session has that zone, or both zones are names of UTC. As BINARY, the
+/// result is not converted to the client's character set.
 pub const OWN_TIME_ZONE: &str = "CAST(IF(@@session.time_zone = @@global.time_zone OR @@session.time_zone IN ('+00:00', 'UTC') \
     AND IF(@@global.time_zone = 'SYSTEM', @@system_time_zone, @@global.time_zone) IN ('+00:00', 'UTC'), NULL, @@session.time_zone) AS BINARY)";
 
@@ -19,7 +20,8 @@ pub const OWN_TIME_ZONE: &str = "CAST(IF(@@session.time_zone = @@global.time_zon
 const SET_CURRENT_OFFSET: &str = "SET SESSION time_zone = CONCAT(IF(NOW() < UTC_TIMESTAMP(), '-', '+'), \
     TIME_FORMAT(SEC_TO_TIME(ABS(TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()))), '%H:%i'))";
 
-/// The statement that gives a session this zone, or the server's default zone.
+/// The statement that gives a session this zone, or the server's default zone. The name is written in hex, which needs no
+/// escaping, and CONVERT makes it a text again.
 pub(super) fn setting(zone: Option<&str>) -> String {
     let zone =
         zone.map_or("DEFAULT".to_owned(), |zone| format!("CONVERT({} USING utf8mb4)", hex(zone.as_bytes())));

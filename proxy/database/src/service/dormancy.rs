@@ -146,7 +146,8 @@ impl Backend {
                 .push(format!("EXISTS (SELECT 1 FROM atone.progress WHERE time_ms >= {known_progress})"));
         }
         if let Side::MySql(_) = &self.side {
-            // The service account may be able to write on a server that has become a replica.
+            // The service account may be able to write on a server that has become a replica. `read_only` is a number, or a word
+            // in MariaDB 12, so CONCAT makes it a text in both cases.
             conditions.push("CONCAT(@@global.read_only) IN ('0', 'OFF')".to_owned());
         }
         conditions.join(" AND ")

@@ -186,15 +186,18 @@ impl Backend {
         if self.mode.may_prepare() {
             branches.extend(self.prepared().await?.0);
         }
+        // Even without the table a query must run, because `select` also returns the server's identity. `'none'` parses as no
+        // time.
         let query = match self.has_table(TABLE).await? {
             true => format!("SELECT time_ms FROM {TABLE}"),
             false => "SELECT 'none'".to_owned(),
         };
         let (mut rows, server) = self.select(&query).await?;
 
-        // `machine` is the start of the server's identity, which a restart does not change. An identity has parts that are
-        // separated by colons. On MySQL only the last one changes, which is the server's start time. On PostgreSQL the first two
-        // stay, which are normally the system identifier and the timeline.
+        // `machine` is the start of the server's identity, which a restart does not change. By it the leader tells a restart from
+        // a failover, and recognizes a former primary. An identity has parts that are separated by colons. On MySQL only the last
+        // one changes, which is the server's start time. On PostgreSQL the first two stay, which are normally the system
+        // identifier and the timeline.
         let parts = server.split_inclusive(':');
         let lasting = match &self.side {
             Side::MySql(_) => parts.clone().count().saturating_sub(1),

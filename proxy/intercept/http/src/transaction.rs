@@ -138,8 +138,11 @@ async fn serve(
     }
 }
 
-/// A request's place within `max_concurrency`, which is free again once this is dropped. It is a channel, because a streamed
-/// request is forwarded at once, and gets its place only before its last frame.
+/// A request's place within `max_concurrency`, which is free again once this is dropped.
+///
+/// It is a channel, because the place may come later. A body above `max_retry_bytes` is not kept, but streamed to the application
+/// at once, and only its last frame waits for the place. An application that reads the whole request before it works thus still
+/// starts in its turn.
 type Turn = oneshot::Receiver<OwnedSemaphorePermit>;
 
 /// Reads a request's body and then waits for its turn, so that a slow upload keeps nobody waiting. The `Replay` gives the request

@@ -54,7 +54,8 @@ impl Acknowledged {
         self.memory().known.clone()
     }
 
-    /// Like `learn`, for indexes that come from the leader. A starting node then need not ask a majority of the others.
+    /// Like `learn`, for indexes that come from the leader. A starting node compares its log with what the others know it to have
+    /// acknowledged. It asks them until a majority has answered, or until the leader's indexes have arrived here.
     pub fn hear(&self, acknowledged: &BTreeMap<u64, u64>) {
         self.learn(acknowledged);
         self.heard.store(true, Ordering::Release);

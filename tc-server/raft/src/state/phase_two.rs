@@ -178,6 +178,7 @@ impl State {
         reason: String,
         effects: &mut Effects,
     ) -> Reply {
+        // `must_act`: the branch is the step whose action is due, in a saga that can only go forward.
         let must_act = self.must_act(xid, branch);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         let Some(known) = tx.branch(branch) else { return Reply::Done };

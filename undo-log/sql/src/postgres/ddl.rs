@@ -16,8 +16,8 @@ use crate::{
 /// A TRUNCATE, ALTER TABLE, DROP of tables or indexes, or CREATE of a trigger, an index, a partition or a table with foreign keys.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Ddl<'s> {
-    /// Its tables or indexes, as written. The parent of a new foreign key counts, because its undecided rows have not locked the
-    /// values that the key references.
+    /// Its tables or indexes, as written. The parent of a new foreign key counts too. Its undecided rows were written before that
+    /// key existed, so they may lack the global locks that keep a child from referencing a row which an undo will delete.
     pub relations: Vec<&'s str>,
     /// The table that it alters or adds something to, without its schema and as the catalog spells it.
     pub altered: Option<String>,
@@ -32,7 +32,8 @@ pub struct Ddl<'s> {
 pub struct NestedDdl {
     /// As in [`Ddl::relations`].
     pub relations: Vec<String>,
-    /// It may lock others too, for example because it computes their names.
+    /// Part of a statement is computed, so it may lock any table. A DROP or CASCADE does not set this, because the proxy assumes
+    /// of all nested DDL that it may lock its tables' neighbours.
     pub reaches_further: bool,
 }
 
@@ -47,7 +48,7 @@ impl<'s> Ddl<'s> {
         let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));
         let parents = parents.filter_map(|at| Some(&text[name_at(all, at + 1)?.bytes()]));
 
-        // `CREATE [UNLOGGED|TEMP] TABLE` names other relations than its own.
+        // In `CREATE [UNLOGGED|TEMP] TABLE`, the new table has no undecided rows. Only the other tables that it names matter.
         if all.is(0, "CREATE") && all.part(1..3).has("TABLE") {
             return Self::of_create_table(text, all, parents.collect());
         }

@@ -51,7 +51,8 @@ fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
     }
     let after_scope = if tokens.is(1, "LOCAL GLOBAL") { 2 } else { 1 };
     if tokens.is(0, "CREATE") && tokens.is_phrase(after_scope, "TEMP|TEMPORARY TABLE") {
-        // An AS at the top level begins the table's query. In a column's definition, AS stands within parentheses.
+        // With INHERITS, the table becomes part of another one, which may be permanent. An AS at the top level begins the table's
+        // query. In a column's definition, AS stands within parentheses.
         let is_harmless =
             !tokens.has("INHERITS") && tokens.find("AS").is_none_or(|at| only_reads(tokens.skip(at + 1)));
         return is_harmless.then_some(SessionObject::Table);
@@ -59,6 +60,7 @@ fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
     let creates_index = tokens.is_phrase(0, "CREATE INDEX") || tokens.is_phrase(0, "CREATE UNIQUE INDEX");
     let names_tables =
         creates_index || tokens.is(0, "TRUNCATE ANALYZE ANALYSE") || tokens.is_phrase(0, "DROP TABLE");
+    // DDL with CONCURRENTLY commits by itself, so it cannot be part of a branch.
     (names_tables && !tokens.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
 }
 

@@ -26,8 +26,10 @@ pub struct GivenKeys {
     pub own: Vec<Canonical>,
     /// Its condition gives a unique key, so it can match no other rows than those with these keys.
     pub names_rows: bool,
-    /// The values that its rows will reference through foreign keys, each with the parent table.
+    /// The values that its rows will reference through foreign keys, each with the parent table. They conflict with an undecided
+    /// insert or delete of the referenced value.
     pub parents: Vec<(Arc<str>, Canonical)>,
-    /// MySQL: the same values, encoded as the parent's row keys are. A foreign key's values have an encoding of their own.
+    /// MySQL: the same values as the parents' own row keys, which are encoded differently. They conflict with any undecided
+    /// update of the parent row. InnoDB share-locks that row until the local commit, which would hold up the update's undo.
     pub parent_rows: Vec<(Arc<str>, Canonical)>,
 }

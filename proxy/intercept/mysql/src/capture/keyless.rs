@@ -122,6 +122,7 @@ pub(crate) fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Capt
         }
         mysql_images::decode(table, row.to_vec())
     };
+    // The queries' rows need not line up with the table's. Joined together, they have the values of one new row after another.
     evaluated.concat().chunks(table.columns.len()).map(image).collect()
 }
 
@@ -130,7 +131,8 @@ fn query_by(probes: &Probes<'_>, is_chosen: fn(&ColumnKind) -> bool) -> String {
     probes.given.scope(probes.table, &probes.rows, is_chosen).query(probes.table)
 }
 
-/// Applies the branch's earlier changes to committed rows of the table.
+/// Applies the branch's earlier changes to committed rows of the table. That may add rows which the query would not match. They
+/// do no harm, because the result is only subtracted from what the query finds after the INSERT.
 fn with_own_changes(mut rows: Vec<Captured>, branch: &Branch, table: &Table) -> Vec<Captured> {
     let name = table.full_name();
     let mut deleted = Vec::new();

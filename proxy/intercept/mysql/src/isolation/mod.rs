@@ -1,4 +1,4 @@
-//! Statements that meet rows which a global transaction holds, in either scope.
+//! Statements that meet rows which a global transaction holds. They may run in another global transaction, or outside any.
 //!
 //! The database knows nothing of global locks: it hands such a row to a locking read, and SKIP LOCKED does not skip it. These
 //! modules find the rows, wait for them or skip them, and run a statement again that has taken its row locks too early.

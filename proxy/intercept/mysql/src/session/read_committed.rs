@@ -430,7 +430,9 @@ async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Resul
         return Ok(true);
     }
 
-    // Its triggers or procedures must search no table. A *search* is a condition by which stored code chooses rows.
+    // Its triggers or procedures must search no table. A *search* is a condition by which stored code chooses rows. The catalog's
+    // names are UTF-8, and the session's may not be, so the lookup is trusted only for names in ASCII. Other statements take the
+    // full path in `plan_check`.
     let reads = Box::pin(link.mysql.reads_reached(objects, settings.lowercase_schema(), plan.code())).await;
     Ok(objects.all.iter().all(|name| name.is_ascii())
         && matches!(reads, Ok(Searches::Listed(searches)) if searches.is_empty()))
@@ -471,6 +473,8 @@ async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Isolatio
     {
         return Ok(known.isolation.clone()?);
     }
+    // The casts give ASCII bytes, whatever the character sets of the value and the session. LIMIT overrides `sql_select_limit`,
+    // which may be 0.
     let query = format!("SELECT CAST(CONVERT({SETTING} USING ascii) AS BINARY) LIMIT 1");
     let result = link.server.query_one(&query).await.map_err(End::from)?;
     // The client's KILL QUERY may have hit this query in place of its statement.

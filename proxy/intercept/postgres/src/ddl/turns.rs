@@ -7,8 +7,9 @@
 //! 3. A *fence* keeps global transactions out of the tables while the DDL runs.
 //!
 //! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A *migration* is a transaction in which
-//! further statements follow DDL. Those could not wait for a global transaction that needs one of the locked tables. So a
-//! migration first closes the whole database: the present global transactions finish, and new ones wait briefly.
+//! further statements follow DDL. If one of those waited for a global transaction whose write or undo needs a locked table, that
+//! would be a deadlock. So a migration first closes the whole database: the present global transactions finish, and new ones wait
+//! briefly.
 //!
 //! A smaller closure would not do, because the migration's later statements are not known when it takes its first table lock. The
 //! closure is brief, so that a long migration does not stop unrelated tables.
@@ -97,7 +98,8 @@ impl Turns {
     }
 
     /// Closes the tables that no earlier turn has fenced, waits for their users, and raises a fence if the kind of DDL needs one.
-    /// `interrupt` stops the DDL if it loses that fence. The turn is kept even if the wait fails, because the DDL may still run.
+    /// `interrupt` stops the DDL if it loses that fence. The turn is kept even if the wait fails, because the DDL may still run:
+    /// a statement of a migration, for example, then goes on, and its tables are checked for global locks at the commit.
     async fn await_turn(
         &mut self,
         session: DdlSession<'_>,
@@ -137,8 +139,9 @@ impl Turns {
             }
             // Others may keep writing, so there is no fence.
             Kind::Online => queued.drain(wait).await,
-            // The table locks will last until the migration commits. The database is drained as far as it will be, so take a
-            // fence only if that needs no wait.
+            // Additive DDL in a migration. Its table locks will last until the commit, so a fence is useful, but the undo records
+            // do not need one. `close_database` has already given the others their time to finish. So raise the fence only if
+            // that needs no wait, and otherwise go on without it.
             Kind::Additive => queued.fence(Duration::ZERO, interrupt, Victim::Transaction).await.or(Ok(())),
             Kind::LocksTables | Kind::ChangesParts => {
                 // `Victim::Transaction`: if the DDL waits for the row locks of a transaction that waits at its fence, that
@@ -190,9 +193,9 @@ impl Turns {
         closure.reopen_in(BRIEF_CLOSURE);
     }
 
-    /// Reopens the tables after ROLLBACK TO SAVEPOINT. DDL from before the savepoint still has its table locks, and DDL that was
-    /// rolled back must not delay other sessions. A turn of the kind `ChangesParts` stays, since such DDL may have no table
-    /// locks.
+    /// Lifts the fences and ends the closures after ROLLBACK TO SAVEPOINT, whichever side of the savepoint their DDL is on. DDL
+    /// that was rolled back must not delay other sessions, and earlier DDL is still protected by its table locks. Only a turn of
+    /// the kind `ChangesParts` stays as it is, since such DDL may have no table locks.
     pub(crate) async fn rolled_back_to_savepoint(&mut self) {
         for (_, queued) in self.taken.iter_mut().filter(|(kind, _)| *kind != Kind::ChangesParts) {
             queued.reopen().await;

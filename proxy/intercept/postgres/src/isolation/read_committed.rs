@@ -18,7 +18,8 @@ use atone_proxy_io::wire::{
     text::{mentions, mentions_atone},
 };
 
-/// Returns the session's `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
+/// Returns the session's `atone.isolation`, `atone.lock_wait` and `transaction_isolation`. A read's check needs all three: they
+/// say whether it is checked, how long it may wait, and whether it takes a snapshot of its own.
 const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
 
@@ -93,7 +94,9 @@ impl Reads {
                 return Err(error::undo_table());
             }
 
-            // The server would accept any text for the proxy's settings, so an invalid value is refused here.
+            // The server would accept any text for `atone.lock_wait`, so a SET of an invalid value is refused here. This looks
+            // only at a message's first statement. A value that is set in another way is noticed, and checked, when one of the
+            // proxy's queries next returns the setting.
             match statements.first().and_then(|first| first.plan.session.lock_wait.as_ref()) {
                 // In a failed block the SET will not run.
                 _ if link.block.has_failed() => {}

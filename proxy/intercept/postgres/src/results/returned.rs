@@ -24,7 +24,8 @@ pub(crate) struct Returned {
     pub requested: Vec<Arc<Entry>>,
 }
 
-/// The folds that these rows' lock keys need. Expression index values are included only if the rows were `written`.
+/// The folds that these rows' lock keys need. If the rows were `written`, the result also has their values in unique indexes on
+/// expressions, which are lock keys too. A statement that only locks a row changes no such value.
 pub(crate) async fn folds_of<'r>(
     resource: &Resource,
     requested: &[Arc<Entry>],

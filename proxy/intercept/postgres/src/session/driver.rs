@@ -70,7 +70,8 @@ struct Runs<'a> {
 fn note_statement(link: &mut Link, txn: &mut Transaction, execution: &Execution, is_new: bool) {
     let statement = &execution.statement;
 
-    // The write log reports failed writes to the coordinator. Without a tag, it takes the xid that the session has joined.
+    // The write log reports failed writes to the coordinator, under the xid that the session has joined. A tag has been applied
+    // before the statement gets here, so its xid need not be passed.
     let tagged_xid = None;
     txn.statement_begun(statement, tagged_xid);
 
@@ -170,9 +171,10 @@ impl Session {
             link.proceed()?;
         }
 
-        // A statement that takes transaction-level advisory locks must afterwards wait for their undecided holders. The locks
-        // that the session holds already are listed first, since a session-level lock is not its transaction's.
-        // `checks_guards`: this session's locks are compared with those of global transactions.
+        // A statement that takes transaction-level advisory locks must afterwards wait for the undecided transactions that have
+        // held the same locks. The proxy finds the locks by listing all that the session holds after the statement. That list
+        // would include older session-level locks, so those are listed first (`earlier_locks`) and left out. `checks_guards`:
+        // this session's locks are compared with those of global transactions.
         let takes_locks = is_new
             && execution.statement.plan.traits.takes_transaction_locks
             && link.can_run()

@@ -198,8 +198,9 @@ impl Session {
 
     /// Whether the session may be at `read_committed`, and one of these statements may read rows that this level must check.
     fn needs_read_check(&self, statements: &[Arc<Statement>]) -> bool {
-        // After DDL in this transaction, or a change of the level, each statement that returns rows counts (`isolates`), even if
-        // it seems to read no table.
+        // Each statement that returns rows counts (`isolates`), even if it seems to read no table, in two cases. After DDL in
+        // this transaction, the proxy's catalog may lack a view or function that it uses. And once the session has mentioned
+        // `atone.isolation`, only a query for that setting can tell how to treat the read.
         let checks_all_rows = self.txn.targets.has_ddl() || self.reads.may_have_set();
         let needs_it = |one: &Arc<Statement>| {
             (checks_all_rows && self.situation(one).isolates(one))
@@ -224,7 +225,9 @@ impl Session {
             Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
             // A read may lock rows through a view, a function or a cursor.
             Class::Read => self.situation(one).locks_opaquely(one),
-            // DDL, or a statement that the proxy cannot parse.
+            // DDL, or a statement that the proxy cannot parse. A table that is created with a foreign key matters in a block,
+            // because later statements may fill it with rows that reference undecided ones. After a write, a PREPARE may be
+            // PREPARE TRANSACTION, which ends the transaction. A SAVEPOINT has this class if its name cannot be read.
             Class::Unsupported(_) => {
                 let may_write_rows = one.plan.traits.kind_may_write_rows;
                 let may_truncate_drop_or_alter = one.plan.definition.takes_tables;

@@ -68,8 +68,9 @@ impl NamedWrites {
             }
         }
 
-        // `referred` has the tables that uncaptured rows may reference. These writes add no references, so it is not needed once
-        // they explain all uncaptured changes.
+        // `referred` has the tables that uncaptured rows may reference. These writes add no references, because an UPDATE that
+        // assigns a foreign key's column gets no `NamedRows`. So `referred` is not needed once they explain all uncaptured
+        // changes.
         if !locks.is_empty() && branch.uncaptured.is_empty() {
             branch.referred.clear();
         }

@@ -6,8 +6,11 @@
 use crate::statement::first_word::starts_with;
 use atone_sql::outline::{Outline, StatementKind};
 
-/// Whether a text returns table rows and has no write in it. `outline` is its parsed structure, or `None` if it cannot be lexed.
-/// Such a text counts as a query, so that it is checked.
+/// Whether a text may return table rows. `outline` is its parsed structure, or `None` if it cannot be lexed. Such a text counts
+/// as a query, so that it is checked.
+///
+/// Most texts are judged by their first word alone, so every COPY and SELECT counts. Others, such as a WITH or an EXPLAIN
+/// ANALYZE, count only if they have no write in them.
 pub(crate) fn returns_table_rows(text: &[u8], outline: Option<&Outline<'_>>) -> bool {
     if starts_with(text, "SELECT VALUES TABLE FETCH COPY") {
         return true;
@@ -24,7 +27,7 @@ pub(crate) fn returns_table_rows(text: &[u8], outline: Option<&Outline<'_>>) -> 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub name: String,
-    /// The DECLARE makes it binary.
+    /// The DECLARE makes it binary. It is false for a FETCH, whose cursor the session looks up by name among the declared ones.
     pub(crate) is_binary: bool,
 }
 

@@ -83,6 +83,8 @@ impl Term {
                 }
             }
         }
+        // A text without columns, such as `CONCAT('by ', USER())`, does not depend on the row. It counts as a constant or a value
+        // of the session.
         if is_joined && !columns.is_empty() {
             Computation::Joined(columns, length)
         } else {

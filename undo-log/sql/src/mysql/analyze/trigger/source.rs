@@ -14,7 +14,8 @@ use crate::token::{Cursor, Kind, Token};
 /// The user variable that is set during an undo.
 pub const UNDO_VARIABLE: &str = "@atone_undo";
 
-/// The session's user name, as bytes. A name may contain `@`, so it ends at the last one.
+/// The session's user name, as bytes, so that it is compared exactly. `USER()` gives `name@host`, whereas `CURRENT_USER()` would
+/// give the trigger's definer. A name may contain `@`, so it ends at the last one.
 const USER_NAME: &str = "CAST(LEFT(USER(), CHAR_LENGTH(USER()) - LOCATE('@', REVERSE(USER()))) AS BINARY)";
 
 /// The trigger that keeps the place of another while that is replaced.
