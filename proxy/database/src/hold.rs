@@ -73,7 +73,7 @@ impl Hold {
     }
 
     /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it has certainly locked all
-    /// of the rows, which is never known on MySQL. A failure releases all rows.
+    /// of the rows. Only PostgreSQL's sessions call this, and on MySQL the answer is always false. A failure releases all rows.
     #[dyn_future]
     pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> bool {
         let Some(tx) = &mut self.tx else { return false };
@@ -117,8 +117,9 @@ impl Hold {
         }
     }
 
-    /// MySQL: returns when a session waits for one of the held rows. It polls by repeating the hold's queries. A shared lock
-    /// cannot pass a request that waits, so another connection then gets fewer rows than the hold did.
+    /// MySQL: returns when a session waits for one of the held rows. There a hold takes shared locks, unless it is for a `weak`
+    /// read, and this polls by repeating the queries that took them. A shared lock cannot pass a request that waits, so another
+    /// connection then gets fewer rows than the hold did. A hold without such queries, as on PostgreSQL, makes this wait forever.
     async fn until_wanted(mysql: Option<Arc<MySql>>, shared: &[(String, usize)]) {
         let Some(mysql) = mysql else { return std::future::pending().await };
         let queries = Vec::from_iter(shared.iter().map(|(query, _)| query.clone()));

@@ -198,7 +198,9 @@ impl Activity {
     }
 
     /// Runs the session. Returns `None` if an operator has killed it, which drops its future. Like a crash of the proxy, that is
-    /// safe at any point. Only a fence needs more: the caller must keep it until the server has ended the statement.
+    /// safe at any point. The exception is a statement that commits by itself, such as DDL, which may go on running on the
+    /// server. It has a *fence*, a global lock on its whole tables, which the caller must keep until the server has ended the
+    /// statement.
     pub async fn until_killed<F: Future>(&self, session: Pin<Box<F>>) -> Option<F::Output> {
         tokio::select! {
             biased;
@@ -277,6 +279,7 @@ impl Registry {
             let named = |one: &&Arc<Activity>| {
                 one.resource == *resource && one.state().origin.connection == *connection
             };
+            // If several sessions have this connection id, the newest one is killed.
             let Some(victim) = sessions.iter().rfind(named) else { return Vec::new() };
             let info = victim.info();
             victim.killed.cancel();

@@ -35,7 +35,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// After a lock wait this long, the table definitions may have changed.
+/// If locking the rows takes this long, the table definitions are read again.
 const RECHECK_AFTER: Duration = Duration::from_millis(50);
 
 /// An undo that runs step by step.
@@ -84,7 +84,8 @@ impl Undo<'_> {
         let begun = Instant::now();
         let current = self.lock_current_rows(&record, &entries).await?;
         if begun.elapsed() > RECHECK_AFTER {
-            // The row locks now prevent DDL, but the tables may have been altered during the wait.
+            // `entries` has locked each table before it read the definition. As a precaution, confirm after a long wait that the
+            // definitions still hold.
             let now = self.entries(&mut record, dropped).await?;
             if let Some((entry, _)) = entries.iter().zip(&now).find(|(before, now)| !before.acts_like(now)) {
                 // This error makes the coordinator retry the undo, which then reads the new definitions.
@@ -266,7 +267,8 @@ impl Undo<'_> {
         }
     }
 
-    /// Reads the rows with keys again, and returns those that do not equal their first images.
+    /// Reads the rows with keys again, and returns those that do not equal their first images. This `Difference` is one such row,
+    /// and has nothing to do with the remedy of that name.
     async fn differences<'r>(
         &mut self,
         record: &'r UndoRecord,

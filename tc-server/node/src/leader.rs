@@ -129,7 +129,8 @@ pub struct Leader {
     activity: Mutex<observations::Observations>,
     /// The requests to begin a transaction that were answered before they were logged, and are not in the state yet.
     accepted: accepted::Accepted,
-    /// Locked for writing while the leadership is transferred. No begin is answered early during that time.
+    /// Locked for writing while the leadership is transferred. During that time no begin is answered before it is logged, because
+    /// the successor would not know its xid.
     handover: tokio::sync::RwLock<()>,
     /// The calls of phase two that keep failing, for the health pages.
     failing_calls: failing_calls::FailingCalls,
@@ -217,7 +218,8 @@ impl Leader {
     pub fn applied(&self) -> u64 {
         let applied = self.node.applied_in(self.proposer.term());
 
-        // A node may lead twice in one term, so the term is not enough. `has_changed` fails once this run has ended.
+        // A node that loses its majority and regains it leads again in the same term, with a new run. So the term is not enough.
+        // `has_changed` fails once this run has ended.
         let applied = applied.filter(|_| self.term.has_changed().is_ok()).unwrap_or(self.since);
         // Raft's metrics lag slightly behind its replies.
         applied.max(self.proposer.answered())

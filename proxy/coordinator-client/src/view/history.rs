@@ -15,7 +15,8 @@ const MAX_KEYS: usize = 200_000;
 const MAX_TABLES: usize = 10_000;
 
 /// The latest branches that have ended in the same way. A database has one history for undone branches, and one for the committed
-/// branches of transactions that had several there.
+/// branches of transactions that had several there. Such branches commit locally one after another, so a read's snapshot may have
+/// included only some of them. The commit of a single branch makes no read wrong, and is not remembered.
 #[derive(Default)]
 pub(super) struct History {
     oldest_first: VecDeque<Branch>,

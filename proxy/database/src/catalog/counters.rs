@@ -131,6 +131,8 @@ impl DeclaredCounters {
 
 impl CounterColumns {
     /// Checks one declaration against the table, and returns its columns. An error says why the column cannot be a counter.
+    /// `atone check` reports it, and the proxy treats the column as an ordinary one, whose updates take exclusive locks and whose
+    /// undo restores the old value.
     pub fn resolve(counter: &Counter, entry: &Entry) -> Result<Self, String> {
         let table = entry.table.as_ref().map_err(Clone::clone)?;
         if entry.has_triggers() {

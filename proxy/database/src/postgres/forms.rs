@@ -1,9 +1,10 @@
 //! Reads from the catalog how a table's column types compare. Needed only for tables with a unique index
 //! whose equality is not bytewise.
 //!
-//! Keys have a canonical form, computed the way the server compares each type. Types are recognized by their comparison
-//! function, never by name. The server folds `citext`. Keys under non-deterministic collations are refused, because
-//! their hashes can collide.
+//! Keys have a canonical form, computed the way the server compares each type. A name is not enough to recognize an extension's
+//! type, so its comparison function must match too. `citext` values are put in lower case by the server. Text under a
+//! non-deterministic collation has no canonical form, only a hash that different values may share. That can serve as a lock, but
+//! cannot identify a row (`super::keys`).
 //!
 //! A column's *form* is the rule that gives its equal values the same bytes in a lock key. For example, the `numeric` values 1.0
 //! and 1.00 are equal, but their binary forms differ.
@@ -18,8 +19,9 @@ use tokio_postgres::{Error, Row};
 /// The column types of the table `$1`, and their component types. A base type is `sure` if its default operator class compares
 /// bytewise. A container type is `sure` if it uses only deterministic collations and default operator classes.
 ///
-/// B-tree support function 4 is `equalimage`, which says that equal values have equal bytes. Function 1 is the comparison, by
-/// which the types of the extensions citext, hstore and ltree are recognized.
+/// B-tree support function 4 is `equalimage`, which says that equal values have equal bytes. `varchar` and `cidr` have no
+/// operator class of their own, and use those of `text` and `inet`. Function 1 is the comparison, by which the types of the
+/// extensions citext, hstore and ltree are recognized.
 pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid FROM pg_attribute a \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped \
     UNION SELECT p.oid FROM types t JOIN pg_type y ON y.oid = t.oid CROSS JOIN LATERAL \
@@ -82,7 +84,8 @@ pub(super) fn read(rows: &[Row], fields: &[Field]) -> Result<Vec<Option<Form>>, 
         };
         types.insert(row.try_get::<_, u32>("oid")?, kind);
     }
-    // Extension types are recognized only at the top level, not in containers or domains.
+    // Extension types are recognized only at the top level, not in containers or domains. There they have no form, so the column
+    // gets `None`.
     let extension = |oid: u32| types.get(&oid).and_then(|kind| kind.extension.clone());
     Ok(stored(fields).map(|oid| extension(oid).or_else(|| form(oid, &types, DEPTH_LIMIT))).collect())
 }

@@ -40,7 +40,15 @@ use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 /// `expressions` and `types`, and test those for code.
 ///
 /// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. So only AFTER
-/// triggers count, which have `tgtype & 2 = 0`. The undo of a table with triggers suppresses its cascades too.
+/// triggers count, which have `tgtype & 2 = 0`. If the table has triggers of its own, `cascades` is empty. Its undo runs with
+/// triggers switched off, and that also stops the cascades, which the server implements as triggers.
+///
+/// `is_reachable` tests what it takes to create a temporary function of the owner (`super::as_owner`): the right to SET ROLE to
+/// it, and TEMP for both roles. Before release 16, membership in a role gives that right.
+///
+/// `depends_on_session` looks for functions that are not immutable. Three kinds of node name no function in a stored expression,
+/// and so always count: a value such as CURRENT_DATE (`SQLVALUEFUNCTION`), a cast by way of text (`COERCEVIAIO`), and a
+/// comparison of rows (`ROWCOMPARE`).
 ///
 /// The planner expects ten rows from `unnest(ARRAY(…))`. Without it, the estimates of the recursions reach millions, and every
 /// execution clears hash tables for them.
@@ -79,7 +87,8 @@ pub(super) const QUERY: &str = concat!(
     FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
 );
 
-/// The tables that `doctor` examines: those in the schemas `$1`, or all if that is empty.
+/// The tables that `doctor` examines: those in the schemas `$1`, or all if that is empty. OIDs below 16384 belong to built-in
+/// objects.
 const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c \
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
     AND NOT c.relispartition AND c.oid >= 16384 AND (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) ORDER BY 1";

@@ -15,8 +15,9 @@
 //! * `outbox_by("name")` is the outbox table, to be searched by that index. `by_index` starts a statement that must use indexes.
 //! * `insert` has the texts before and after an INSERT that skips an existing key.
 //!
-//! `self.text` and `self.literal` both turn a string into a safe SQL expression. Only `text` is safe under any session's
-//! settings.
+//! `self.text` and `self.literal` both turn a string into a safe SQL expression. `text` writes it in hexadecimal, which is safe
+//! under any settings, and so also in a client's session. `literal` is shorter for simple strings, and is only for the service
+//! account's connections.
 
 mod claims;
 
@@ -253,7 +254,8 @@ impl Backend {
         Ok(rows.into_iter().map(|[xid]| xid).collect())
     }
 
-    /// The SQL for a message's state, as operators see it. A ready message that is not due yet is shown as `delayed`.
+    /// The SQL for a message's state, as operators see it. A ready message that is not due yet is shown as `delayed`. Its
+    /// `created_at` lies in the future (see `outbox_insert`).
     fn shown_state(&self) -> String {
         format!(
             "CASE WHEN state = 'ready' AND created_at > (SELECT {}) THEN 'delayed' ELSE state END",
@@ -291,6 +293,7 @@ impl Backend {
         }
         let state = self.shown_state();
         let now = self.syntax().now;
+        // Every message has a state, so `<> ''` selects them all.
         let state_test = if request.retry { "= 'gave_up'" } else { "<> ''" };
         let sql = format!(
             "SELECT id, xid, target, message_key, {state}, attempts, {now} - created_at, last_error FROM atone.outbox \

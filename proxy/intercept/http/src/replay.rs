@@ -48,8 +48,8 @@ impl Replay {
     }
 
     /// Lets a streamed body through, except for its last frame, which waits for `gate`. An application that reads its request
-    /// before it works thus starts only after the gate. The gateway's gate is the request's turn under `max_concurrency`. A body
-    /// that is kept whole is not affected.
+    /// before it works thus starts only after the gate. The gateway's gate is the request's turn under `max_concurrency`. Taking
+    /// that turn only at the end keeps a slow upload from making other requests wait. A body that is kept whole is not affected.
     pub(crate) fn hold_back_end(&mut self, gate: impl Future<Output = ()> + Send + 'static) {
         let Kept::Once(slot) = &mut self.body else { return };
         let frames = Box::pin(BodyStream::new(slot.take().unwrap_or_default()).peekable());

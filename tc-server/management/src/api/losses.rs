@@ -4,7 +4,11 @@
 //! its branch there. A rolled-back one may have lost its undo, so that its changes *come back*.
 //!
 //! The field `returned` has the transactions whose changes came back. `Loss::since` is a time: the new primary has every global
-//! transaction that had committed by then.
+//! transaction that had committed by then. The coordinator retains finished transactions only for a while. A loss is `incomplete`
+//! if it has already forgotten some commits after `since`, so that its list may lack lost transactions.
+//!
+//! A branch of *messages* stands for rows in the outbox table. It leaves no record that would show whether the new primary has
+//! it, so it is marked as `lost` although it may have survived.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

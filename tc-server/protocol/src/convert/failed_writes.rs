@@ -47,6 +47,7 @@ pub(super) fn failed(message: wire::WritesFailed) -> Result<WritesFailed, WireEr
 }
 
 pub(super) fn committed(mut message: wire::WritesCommitted) -> Result<WritesCommitted, WireError> {
+    // Dropping ids is safe here: at worst a failed write does not count as repeated, and still prevents the commit.
     message.writes.truncate(MAX_WRITES);
     Ok(WritesCommitted {
         xid: xid(&message.xid)?,

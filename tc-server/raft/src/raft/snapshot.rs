@@ -11,7 +11,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// The version that is written. The previous release reads it too, so a snapshot can be sent to any node.
+/// The version that is written. During an upgrade, a snapshot may be sent to a node of the previous release, so that release must
+/// be able to read this version.
 const VERSION: u8 = FORMAT;
 const MAGIC: &[u8; 7] = b"ATONESN";
 /// The number of bytes before the image.

@@ -25,7 +25,8 @@ impl State {
     }
 
     /// Puts the undecided transactions in doubt, with two exceptions that cannot have committed and so still time out. One is a
-    /// rollback-only transaction. The other holds a *fence*, the lock that keeps others out of a table during DDL.
+    /// rollback-only transaction. The other holds a *fence*, the lock that keeps others out of a table during DDL. A proxy
+    /// creates that transaction only for the fence, and always ends it by a rollback.
     pub(super) fn doubt_undecided(&mut self) -> Reply {
         let is_fence =
             |tx: &Transaction| tx.branches.values().any(|branch| branch.shared.iter().any(Key::is_fence));

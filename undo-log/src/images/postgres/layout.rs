@@ -5,9 +5,10 @@
 //! value is to have the server put it in lower case.
 //!
 //! A row has several lock keys: its row key, its other unique keys, the keys that foreign keys reference, its own foreign keys,
-//! and its derived keys. `Captured` is an image with all of them. `Form` says how the values of a type compare. `Folds` holds
-//! what only the server can compute: folded values, and the values of index expressions. `KeyParts` lists only the columns and
-//! expressions of the keys, for a statement that returns no whole rows.
+//! and its derived keys. `Captured` is an image with all of them. `Form` says how the values of a type compare. With `Plain`, and
+//! with `Sent` for the extensions hstore and ltree, equal values have equal bytes already. `Folds` holds what only the server can
+//! compute: folded values, and the values of index expressions. `KeyParts` lists only the columns and expressions of the keys,
+//! for a statement that returns no whole rows.
 
 use super::{
     binary::{Nesting, for_each_value, record, shown},
@@ -463,6 +464,9 @@ fn compared<'a>(form: &Form, value: &'a [u8], folds: &'a Folds) -> Option<Cow<'a
 
 /// The canonical bytes across a foreign key whose columns are compared as this type. Every whole number takes eight bytes, so
 /// that an integer of any size matches an equal `numeric`.
+///
+/// This is for derived keys. They include the foreign keys whose two columns store equal values differently. For the others,
+/// `Layout::canonical` only needs to widen integers to the same eight bytes.
 fn compared_across_foreign_key(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
     let whole = |number: i64| number.to_be_bytes().to_vec();
     match kind {
@@ -510,7 +514,8 @@ pub fn equals(kind: &str) -> String {
     schema.map_or_else(|| "=".to_owned(), |schema| format!("OPERATOR({schema}.=)"))
 }
 
-/// The query that folds values of [`Form::Folded`], in order.
+/// The query that folds values of [`Form::Folded`], in order. It names the database's default collation, because `citext`
+/// compares by that one.
 pub const FOLD: &str = "SELECT pg_catalog.lower(v COLLATE pg_catalog.\"default\") \
     FROM pg_catalog.unnest($1::pg_catalog.text[]) WITH ORDINALITY AS u(v, at) ORDER BY at";
 

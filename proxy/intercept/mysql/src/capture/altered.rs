@@ -5,7 +5,7 @@
 //! not committed, so the service account still sees the new columns' old values.
 //!
 //! A `Change` is one entry of the branch's write set, and names its table by an index into `Branch::tables`. An `Entry` is a
-//! table's definition.
+//! table's definition. Two kinds of change need no work here: `Locked` has only a key, and `Returned` occurs only on PostgreSQL.
 
 use super::images::read_after_images;
 use crate::{link::ServerConnection, transaction::Branch};

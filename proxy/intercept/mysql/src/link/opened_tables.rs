@@ -45,8 +45,8 @@ impl ServerConnection {
     }
 }
 
-/// The number after `Opens:` in the reply to COM_STATISTICS. `None` if it is 0. Another proxy that answers in its server's place
-/// reports 0, which says nothing.
+/// The number after `Opens:` in the reply to COM_STATISTICS. `None` if it is 0. Some other proxy may stand between Atone and the
+/// server, and answer this command itself. It then reports 0, which says nothing about DDL.
 fn count_in(reply: &[u8]) -> Option<NonZeroU64> {
     std::str::from_utf8(reply).ok()?.split_once(" Opens: ")?.1.split(' ').next()?.parse().ok()
 }

@@ -79,7 +79,9 @@ pub(crate) struct ServerConnection {
     pub tracked: StateTracker,
     /// Replaces the error of a statement that the proxy has interrupted as a deadlock victim.
     pub interrupts: Interrupts,
-    /// The fence around the running statement. It is kept here so that it outlasts the stages of a killed session.
+    /// The *fence* of a running statement that commits by itself, such as DDL. That is a global lock which keeps global
+    /// transactions out of the statement's tables. Killing a session drops the futures that run the statement, but the fence must
+    /// last until the server has ended it. So it is kept here.
     pub fence: Option<Fence>,
     /// The state for the session's lock waits: the running statement with its timeouts, and the warnings and counts that the
     /// proxy's queries during a wait have overwritten.
@@ -506,7 +508,8 @@ impl ServerConnection {
             };
 
             // 0xff starts an error, and 0xfe the end of the rows. A row whose first value has 16 MiB or more starts with 0xfe
-            // too, so the packet's length decides.
+            // too, so the packet's length decides. An EOF packet has fewer than 9 bytes. The OK packet that replaces it under
+            // `deprecate_eof` may be longer, but never fills a whole frame.
             let shortest_such_row = if deprecate_eof { packet::MAX_PAYLOAD } else { 9 };
             match payload.first() {
                 Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),

@@ -109,8 +109,8 @@ impl<C: Catalog> Planner<'_, C> {
         let sql = plan.sql().ok()?;
         let write = plan.write().ok()?;
 
-        // Find the tables that it changes. `keyed` gives a table's entry, and its definition with only the key columns. Tables
-        // without a usable key are left out, because they have no global locks. `references` has the name or alias of each in a
+        // Find the tables that it changes. `keyed` gives a table's entry, and its definition with only the key columns. A table
+        // whose rows cannot be captured has no such definition, and is left out. `references` has the name or alias of each in a
         // join. A write to one table has the single source `None`.
         let mut tables = Vec::new();
         let mut references = Vec::new();
@@ -135,7 +135,8 @@ impl<C: Catalog> Planner<'_, C> {
         }
 
         // Plan how to find its rows, the unique values that it gives them, and the rows that its cascades reach. At most
-        // `MAX_KEYS` rows of an INSERT are looked at.
+        // `MAX_KEYS` rows of an INSERT are looked at. The unique values and the cascades are planned only for a write without a
+        // join, so the first table is its only one.
         let qualified: Vec<_> = tables.iter().map(|(_, keys)| keys).zip(references).collect();
         let rows = ExpectedRows::of_write(sql, plan.mode(), write, &qualified, MAX_KEYS);
         let mut reservation = Reservation::new(tables, rows, write.params.len());

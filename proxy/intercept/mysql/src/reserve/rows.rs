@@ -107,8 +107,8 @@ pub(crate) async fn reserve_expected(
     }
     let begun = Instant::now();
 
-    // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo. So in a
-    // transaction the parents are reserved too.
+    // InnoDB locks a new row's parents until the local commit. If a later statement of the transaction had to wait, those locks
+    // would hold up the parents' undo all that time. So the parents are reserved too, unless the statement autocommits.
     let with_parents = !link.state.autocommits() && !expected.is_nowait;
 
     // `locks` are the keys that the statement gives, and `names_rows` says that its condition gives a unique key.
@@ -173,7 +173,8 @@ impl Waiting<'_> {
             return self.reserve_given(given, further, mode).await;
         }
 
-        // An INSERT with NOWAIT needs nothing: it reserves no keys, and no row can be hidden from it.
+        // An INSERT counts as NOWAIT if the lock wait is zero. It then needs nothing: NOWAIT reserves no keys, and an INSERT has
+        // no condition from which a row could be hidden.
         if is_nowait && is_insert {
             return Ok(None);
         }
@@ -245,7 +246,8 @@ impl Waiter for Waiting<'_> {
         WaitError::Stopped(ClientError::before_statement(self.tx.xid(), error))
     }
 
-    /// Checks for global locks without waiting. It fails only if the coordinator refuses the keys.
+    /// Checks the keys of hidden rows for global locks, in place of `reserve`, if the statement has NOWAIT. It fails only if the
+    /// coordinator refuses the keys.
     async fn check(&mut self, locks: Locks) -> Result<(), WaitError> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         match self.link.lock_check(self.tx.xid()).await_free(wanted, Duration::ZERO).await {

@@ -59,6 +59,8 @@ pub(crate) async fn decide(
         (Scope::Local, _) => {
             // `observe_local` notes what the statement may do to the session, and returns its SQL as the route must see it.
             statement.sql = observe_local(link, tx, statement).await?;
+            // A multi-statement may have to be split, which is unsafe if the lexer misreads it. The known or predicted settings
+            // serve the test for that below (`is_unreadable`), and cost no query.
             if statement.plan().may_be_multi_statement() {
                 settings = link.likely_settings();
             }

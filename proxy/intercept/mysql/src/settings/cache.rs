@@ -2,7 +2,7 @@
 //!
 //! Pools send the same statements on every connection, so the last result is usually right. A write outside a global transaction
 //! is planned with the prediction, and confirms it in its own round trip. The check of `read_committed` uses a prediction only if
-//! its default schema is certain.
+//! the session is known to have the predicted default schema.
 //!
 //! The *fingerprint* of some settings is their values in one string. The cache maps a fingerprint, and the statements that have
 //! run since, to the settings that resulted. For example, if one session with the default settings has run `SET NAMES latin1` and

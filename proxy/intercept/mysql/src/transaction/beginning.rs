@@ -1,7 +1,8 @@
 //! What a local transaction has done so far, as far as that decides whether it can begin again as an XA transaction.
 //!
 //! XA START needs a connection without an open transaction. So if the xid arrives after the BEGIN, the proxy ends that
-//! transaction, starts the XA one, and sets the level and the savepoints again.
+//! transaction, starts the XA one, and sets the level and the savepoints again. If that would lose something, it stays an
+//! ordinary transaction (`global::xa`).
 
 use crate::plan::Plan;
 use atone_sql::mysql::{
@@ -19,7 +20,8 @@ pub(crate) struct Beginning {
     pub level: Option<&'static str>,
     /// The names of its savepoints, oldest first.
     pub savepoints: Vec<String>,
-    /// The transaction may have read a table or taken its snapshot. A new beginning may lose what protects those reads.
+    /// The transaction may have read a table or taken its snapshot. It then cannot begin again if the server guards those reads
+    /// against other writers: at SERIALIZABLE, or at REPEATABLE READ with MariaDB's snapshot isolation.
     pub has_read: bool,
     /// The transaction cannot begin again: it may have written or locked, which a new beginning would lose, or it has too many
     /// savepoints.

@@ -34,12 +34,14 @@ pub(crate) struct Prepared {
 pub(crate) enum Form {
     /// With the extra columns, for this version of its table.
     Rewritten(Version),
-    /// Without extra columns. It is valid for these versions of all tables that the table name in its text can mean.
+    /// Without extra columns, for a write in an XA branch, which needs no images. It is valid for these versions of all tables
+    /// that the table name in its text can mean.
     Unchanged(Vec<Version>),
 }
 
 /// A statement whose result the caller awaits before it goes on: a query of the proxy, or one that runs in place of a client's
-/// read. The caller takes it out of the cache for each use, and puts it back only after a success.
+/// read. The caller takes it out of the cache for each use, and puts it back only after a success. So one whose Parse has failed
+/// is never reused, and `answered` need not track it.
 pub(crate) struct Kept {
     pub name: Arc<str>,
     /// The caller must queue its Parse.

@@ -12,8 +12,12 @@ use atone_proxy_branch::resource::Resource;
 use atone_proxy_database::Follow;
 use atone_sql::postgres::{Class, Verb};
 
-/// Enlists the statement's own tables, and those that its functions, triggers or cascades can write.
+/// Enlists the statement's own tables, and those that its functions, triggers or cascading deletes can write.
+///
+/// The branch's registration enlists any table that is missed here, such as one that an UPDATE cascades to. But it must then wait
+/// for the unchecked local writes that are running, and those may be waiting for this statement's row locks.
 pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &Statement) {
+    // These names are as the client wrote them. An enlisted name has no quotes, and `enlist` drops the schema and the case.
     for name in statement.tables() {
         if name.contains('"') {
             resource.enlist(&name.replace('"', "")).await;

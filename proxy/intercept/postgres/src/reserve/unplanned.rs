@@ -124,7 +124,8 @@ pub(super) async fn wait(
         txn.reservations.request_again(&locks);
         await_keys(link, txn, xid, locks, begun, |timeout| Wait::Hidden.limit(timeout), place).await?;
 
-        // The undo that may have ended the wait must not fail the statement, so its check starts anew. At the start of a
+        // The check after the statement rejects its result if a branch that hid a row has been undone since the check began. An
+        // undo that has ended this wait precedes the statement and does no harm, so the check starts anew. At the start of a
         // transaction, the snapshot is renewed too, so that it shows the restored rows.
         check.restart(&resource.undecided, execution).await;
         if txn.is_at_start(link) {
@@ -314,7 +315,8 @@ async fn add_search(
         uses.namesakes.push(namesakes(Some(entry.name.clone())));
     }
 
-    // Add the table with the search's condition.
+    // Add the table with the search's condition. There is nothing to wait for if the table cannot be captured, or if `on` finds
+    // that the search can miss no row, as when it names only rows that its transaction has locked already.
     let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table)) else {
         return Ok(());
     };

@@ -165,8 +165,9 @@ impl Transaction {
         }
     }
 
-    /// Makes a global commit wait for this local transaction, if it has written or has queued a write, or is about to
-    /// write. If the announcement fails, the client gets a fatal error.
+    /// Makes a global commit wait for this local transaction, if it has written or has queued a write, or is about to write. To
+    /// that end the proxy *announces* the open branch to the coordinator, and holds back the replies to the client until that has
+    /// succeeded. If it fails, the client gets a fatal error.
     pub(crate) fn announce_branch(&mut self, client: &mut Packets, is_about_to_write: bool) {
         if let Some(xid) = self.binding.xid()
             && (is_about_to_write
@@ -216,7 +217,8 @@ impl Transaction {
     ///
     /// It does not wait until the tables have no holders at all, which might never happen. New ones can arrive even while CREATE
     /// TRIGGER or CREATE INDEX has a table locked, because FOR UPDATE and foreign keys do not conflict with those table locks.
-    /// The present holders suffice, since rows that this session has locked cannot gain a new one.
+    /// The present holders suffice, because the caller cares only about the rows that this session has locked. A branch takes a
+    /// row's global lock only while it has the row lock, so those rows cannot gain a new holder.
     pub(crate) async fn await_tables(
         &self,
         link: &mut Link,
@@ -357,9 +359,12 @@ impl Transaction {
         let xid = self.binding.xid();
         let reservations = &mut self.reservations;
         if !link.block.is_open() {
+            // Give up the reservations on whole tables too. The transaction has those for the tables that it uses while DDL is
+            // waiting for them.
             reservations.leave_tables();
         }
-        // An error frees the row locks since the last savepoint. ROLLBACK TO reserves the earlier ones again.
+        // An error frees the row locks since the last savepoint. All reservations are released then. If the client goes on with
+        // ROLLBACK TO, a later call reserves the keys of the remaining writes again.
         if !link.block.is_open() || link.block.has_failed() {
             self.writes.row_locks_freed();
             return reservations.release();

@@ -9,8 +9,9 @@ use crate::wire::text::{mentions, places};
 /// cannot be sure that the text's strings are only data. The server may execute such a string as SQL, or may find its end at
 /// another byte than the lexer does.
 ///
-/// The word counts if it is a whole token, bare or in backticks or double quotes. Inside a string it counts only if the text also
-/// has `undo_log`, or starts with PREPARE or EXECUTE. So `SET @a = 'atone'` passes.
+/// The word counts if it is a whole token, bare or in backticks or double quotes. Inside a string it counts only if the text
+/// starts with PREPARE or EXECUTE, which run strings, or also has `undo_log`, the table with the undo records. So a text such as
+/// `SET So `SET @a = 'atone'` passes.a = 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_sql::{
         mysql::sql::{SqlMode, stream},
@@ -193,7 +194,9 @@ pub fn same_in_any_mode(text: &[u8]) -> bool {
     memchr::memchr2(b'\\', b'"', text).is_none()
 }
 
-/// Whether this statement leaves the value of FOUND_ROWS() as it is when it succeeds. On MySQL an UPDATE changes it.
+/// Whether this statement leaves the value of FOUND_ROWS() as it is when it succeeds. The proxy saves that value for the client
+/// before its own queries, and must know when the saved one is outdated. Any SELECT may set it, even one within a write. An
+/// UPDATE sets it on MySQL, but not on MariaDB.
 pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
     const ENDS: [&str; 8] = ["BEGIN", "START", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "SET", "USE"];
     let is = |words: &[&str]| starts_with(text, words);

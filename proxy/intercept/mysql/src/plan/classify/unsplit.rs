@@ -15,14 +15,16 @@ use atone_sql::mysql::{
 };
 use std::ops::Range;
 
-/// Whether no part of a multi-statement writes or ends a transaction, except through what it calls. `has_writes`: the local
-/// transaction has writes or savepoints. `tables_locked`: the session is under LOCK TABLES.
+/// Whether no part of a multi-statement writes, locks or commits writes. The functions and views that it uses may still do so,
+/// which the caller checks. `has_writes`: the local transaction has writes or savepoints. `tables_locked`: the session is under
+/// LOCK TABLES.
 pub(crate) fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let Some((_, before)) = parts.split_last() else { return false };
 
-    // A part is harmless if it only reads or touches no row. So is one such as COMMIT while there are no writes and no table
-    // locks, for which `inspection` gives `None`.
+    // A part is harmless if it only reads or touches no row. So is a statement such as COMMIT, START TRANSACTION or USE, as long
+    // as the session has neither writes nor table locks. `inspection` recognizes those by their first word, and gives `None`:
+    // nothing must be checked before them.
     let is_harmless = |part: &Range<usize>| {
         let part = &text[part.clone()];
         !may_lock(part)

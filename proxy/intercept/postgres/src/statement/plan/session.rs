@@ -26,7 +26,8 @@ pub(crate) const LOCK_WAIT: &str = "atone.lock_wait";
 pub(crate) struct SessionChanges {
     /// The statement's changes to `standard_conforming_strings`.
     pub(crate) strings: Assigned,
-    /// The statement mentions `standard_conforming_strings` in any way.
+    /// The statement mentions `standard_conforming_strings` in any way. From then on, the session allows for that setting having
+    /// been off, under which a backslash in a string is an escape.
     pub(crate) mentions_strings: bool,
     /// The statement's changes to `client_encoding`.
     pub(crate) encoding: Assigned,
@@ -40,7 +41,7 @@ pub(crate) struct SessionChanges {
     /// | Any other | `None` |
     pub lock_wait: Option<Result<Option<Duration>, String>>,
     /// The statement's first keyword shows that it may change what names mean or what the session may do, as `SET search_path`,
-    /// `SET ROLE` and DDL do.
+    /// `SET ROLE` and DDL do. ROLLBACK counts because it can revert those, and CALL and DO because their code can run them.
     changes_names: bool,
     /// The statement calls `set_config`. The first argument decides whether that changes what names mean.
     calls_set_config: bool,

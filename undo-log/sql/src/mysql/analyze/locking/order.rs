@@ -12,7 +12,8 @@ use crate::{
 use std::ops::Range;
 
 /// The replacements that the ORDER BY needs. For `SELECT a, b … ORDER BY 2`, that is the byte range of `2` with the byte range of
-/// `b`. Returns `None` if the order cannot be copied, which it can only if it uses nothing but table columns.
+/// `b`. Returns `None` if an item may depend on the select list, or uses no column of a table. The read then gets no query for
+/// its keys.
 pub(super) fn positions(
     outline: &Outline<'_>,
     block: &Block,
@@ -21,7 +22,9 @@ pub(super) fn positions(
     let Some(order) = block.clause(ClauseKind::OrderBy) else { return Some(Vec::new()) };
     let results = Vec::from_iter(block.results.iter().map(|result| outline.part(result)));
     let aliases = Vec::from_iter(results.iter().filter_map(|result| possible_alias(*result)).map(comparable));
-    // In an outer join with NATURAL or USING, a common column's side depends on the select list.
+    // In an outer join with NATURAL or USING, the select list decides which table's column a shared name means. For example, in
+    // `a LEFT JOIN b USING (id)`, `ORDER BY id` means `b.id` if that is selected, and otherwise `a.id`. They differ where `b` has
+    // no match.
     let has_common_columns =
         has_outer_join && block.sources.iter().any(|source| source.condition.merges_columns());
     // Whether an unqualified name in ORDER BY may mean an item of the select list. A name that cannot be compared may match any
@@ -40,7 +43,8 @@ pub(super) fn positions(
             positions.push((item.bytes(), column_at(&results, position)?.bytes()));
             continue;
         }
-        // Any other item must use a column, no aggregate, and no name that may be an alias.
+        // Any other item must use a column, no aggregate, and no name that may be an alias. An item without a column may be
+        // `RAND()`, or a parameter that stands for a position.
         let names = Vec::from_iter(item.indexes().filter(|at| item.is_name(*at) && !item.is_call(*at)));
         let is_qualified = |at: usize| item.is_punct(at + 1, b'.') || item.follows_punct(at, b'.');
         if names.is_empty()
