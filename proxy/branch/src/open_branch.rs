@@ -5,7 +5,9 @@
 //! held back too, because a global commit that the client requests next must not find the branch open.
 //!
 //! An open branch ends in one of three ways. It is *completed* if it has committed or has written nothing. It is *rolled back* if
-//! its client is told so. It is *lost* if its session has ended, and the global transaction can then no longer commit.
+//! its client is told so. That fails only a global commit that was requested before, since the application knows of the rollback
+//! when it requests a later one. It is *lost* if its session has ended. The application may still count on its writes, so the
+//! global transaction can then no longer commit.
 
 use crate::resource::Resource;
 use crate::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
@@ -26,7 +28,7 @@ type Gate = oneshot::Sender<Result<(), Vec<u8>>>;
 
 /// How the end of an open branch is reported.
 enum End {
-    /// The coordinator has confirmed the branch at once, so the session reports its end itself.
+    /// A coordinator in this process has confirmed the branch without a wait, so the session reports its end itself.
     Direct(open_branches::OpenKey),
     /// The task that waits for the confirmation reports the end, so that the end cannot overtake the beginning.
     ByTask(oneshot::Sender<(BranchEnd, Option<Gate>)>),
@@ -92,6 +94,8 @@ impl OpenBranch {
                 write_log.note_error(&error);
                 // Nobody listens if the session has ended.
                 let _ = gate.send(Err(encode(&error)));
+                // The request may have arrived all the same, so the branch is ended. It is not lost, because its client was never
+                // told that a write has succeeded.
                 return coordinator.complete_branch(key);
             }
             // The send fails only if the session has ended. The branch then counts as lost.
@@ -137,6 +141,8 @@ impl OpenBranch {
     /// The local transaction has rolled back, or is about to.
     pub fn roll_back(&mut self, client: &mut Packets) {
         self.write_log.rolled_back();
+
+        // Without a connection to the coordinator, the reply is not held back for its answer.
         let gate = (self.end.is_some() && self.resource.coordinator.connected()).then(|| client.gate());
         self.finish(BranchEnd::RolledBack, gate);
     }

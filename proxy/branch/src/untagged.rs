@@ -1,7 +1,8 @@
 //! Counts a write without an xid for `atone coverage`, if global transactions use its table at that time.
 //!
-//! An installer fills tables before any global transaction has used them. Those writes have lost no tag, and must not
-//! appear later, when the tables are in use.
+//! That report shows operators the writes that may have lost their tag, and so would not be undone. The table is checked at the
+//! time of the write, and not only for the report. For example, an installer fills tables before any global transaction has used
+//! them. Those writes have lost no tag, and must not appear later, when the tables are in use.
 
 use crate::resource::Resource;
 use atone_protocol::enlistment::enlisted_name;
@@ -14,7 +15,8 @@ use std::sync::Arc;
 pub(crate) fn count_untagged(resource: &Arc<Resource>, activity: &Activity, shape: &Arc<Shape>) {
     let counts = resource.backend.write_counts();
     match resource.enlistment.has(&shape.table).or_else(|| counts.was_enlisted(&shape.table)) {
-        // The enlisted tables are known from this proxy's lease on them, or from a recent read of the database's record.
+        // The answer comes from this proxy's list of the enlisted tables, which is complete while it has a lease from the
+        // coordinator. Or it comes from a recent read of `atone.enlisted`.
         Some(true) => count(resource, &activity.account(), shape),
         Some(false) => {}
         None => {
@@ -35,7 +37,8 @@ async fn count_if_recorded(resource: Arc<Resource>, account: String, shape: Arc<
                 count(&resource, &account, &shape);
             }
         }
-        // The write may have lost its tag. The coordinator lists it if the table is enlisted when an operator asks.
+        // The write may have lost its tag. The coordinator lists it if the table is enlisted when an operator asks. The metric
+        // has no such later check, so it is left as it is.
         Err(_) => counts.count(&account, &shape, Counted::Untagged),
     }
 }

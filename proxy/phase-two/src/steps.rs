@@ -2,7 +2,7 @@
 //!
 //! On MySQL and MariaDB, an undo turns foreign key checks off only when no order of its steps works, as with cycles and
 //! cascaded key updates. It then checks the references itself, except those that phase one found already broken. On
-//! MariaDB it ignores `CHECK` constraints, which a stored row may violate.
+//! MariaDB its connection has `CHECK` constraints turned off, because a stored row may violate them.
 //!
 //! A *step* reverses one change of a row: it goes `from` the row as it is `to` its before image, and either may be missing. For
 //! example, the undo of two inserts must delete the child before its parent, so a step that fails waits for the next round. A
@@ -12,6 +12,12 @@
 //! Throughout, `entries` and `tables` are the current definitions of the undo record's tables, in the record's order.
 //! `Undo::unchecked` collects the tables whose foreign keys the server has not checked, so that `check_references` can check them
 //! at the end.
+//!
+//! A table's steps can be quiet only if its entry has `suppressible_foreign_keys`. On MySQL that needs the keys' columns to be in
+//! the images, so that the undo can check them itself. On PostgreSQL the undo must be able to suppress the table's triggers.
+//!
+//! `Stop::Failed` has an error of the database, such as a key violation. `Stop::Blocked` has an obstacle that this file has found
+//! itself, such as a cascade to other rows. If the undo ends with that, an operator must resolve it.
 
 use super::triggers;
 use super::{stepwise::Undo, stop::Stop};

@@ -67,6 +67,7 @@ pub(crate) use atone_tc_server::OperatorToken;
 
 /// Tries to reach each configured target, for `doctor`.
 pub(crate) async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
+    // Invalid settings leave no target to probe. `diagnose` reports them.
     atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
 }
 
@@ -93,6 +94,7 @@ fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
     let defaults = atone_tc_server::Config::default();
     Ok(atone_tc_server::Config {
         retention_mib: config.coordinator_retention_mib.unwrap_or(defaults.retention_mib),
+        // Any free port will do. The proxy calls an embedded coordinator directly, so that closes its gRPC port at once.
         listen: "127.0.0.1:0".into(),
         http: config.coordinator_http.to_string(),
         data_dir: config.data_dir.clone(),

@@ -76,6 +76,7 @@ fn retried(answer: &api::Messages) -> String {
     format!("messages to be delivered again: {}\n{}", answer.messages.len(), missing(answer))
 }
 
+/// A warning line for each outbox that could not be read, and whose messages the answer therefore lacks.
 fn missing(answer: &api::Messages) -> String {
     answer.missing.iter().map(|why| format!("incomplete: {}\n", cell(why))).collect()
 }

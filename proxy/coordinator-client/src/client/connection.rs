@@ -436,7 +436,9 @@ async fn accepted<T>(opening: impl Future<Output = Result<T, Status>>) -> Result
     }
 }
 
-/// The pipelined begins that the next stream will repeat.
+/// The pipelined begins that the next stream will repeat. They look new to the next leader, although other proxies may have
+/// written under them already. So they are named in the list of open branches, and their commits wait for those proxies' lists
+/// too.
 fn unanswered_begins(waiting: &Calls) -> Vec<Xid> {
     let xid_of_begin = |call: &Waiting| {
         let Body::PipelinedBegin(begin) = &call.body else { return None };

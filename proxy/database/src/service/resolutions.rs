@@ -18,7 +18,8 @@ const TABLE: &str = "atone.resolutions";
 const RETENTION_MICROSECONDS: u64 = RETENTION_DAYS * 86_400 * 1_000_000;
 
 impl Backend {
-    /// Creates the table if it can. The proxy works without it, so an upgrade needs no new privilege.
+    /// Creates the table if it can. The proxy works without it, so an upgrade needs no new privilege. But an undo then keeps no
+    /// direct write of other columns, because nobody would learn of it. Such a write blocks the rollback instead.
     pub(super) async fn create_resolutions_table(&self) {
         match self.create_table(TABLE, self.syntax().create_resolutions).await {
             Ok(()) => drop(self.has_resolutions.set(())),
@@ -51,8 +52,8 @@ impl Backend {
         .await
     }
 
-    /// The newest records, and the primary's identity. With `xid` it returns only the records of that transaction, and also reads
-    /// their rows.
+    /// The newest records, and the identity of the primary server that they were read from. With `xid` it returns only the
+    /// records of that transaction, and also reads their rows.
     pub async fn resolutions(
         &self,
         xid: Option<Xid>,
@@ -68,6 +69,7 @@ impl Backend {
             Some(Record {
                 xid: xid.parse().ok()?,
                 branch: branch.parse().ok()?,
+                // The column has microseconds, and the record has milliseconds.
                 recorded_at: at.parse::<u64>().ok()? / 1_000,
                 summary: serde_json::from_str(&summary).ok()?,
                 rows: serde_json::from_str(&images).ok()?,

@@ -1,4 +1,7 @@
 //! The metrics of the HTTP gateways.
+//!
+//! A *gateway* is a reverse proxy in front of an application. It begins a global transaction for a request, forwards the request,
+//! and commits or rolls back according to the application's response.
 
 use atone_protocol::metrics::{Counter, Latency, Scrape, labels};
 use std::{net::SocketAddr, sync::Arc};
@@ -18,7 +21,7 @@ pub enum Outcome {
     UpstreamFailed,
     /// The application reported success, but its transaction could not be committed.
     CommitRefused,
-    /// It was not forwarded.
+    /// It was not forwarded, for example because it did not get its turn in time, or no transaction could begin.
     NotBegun,
     /// The coordinator did not confirm the commit.
     Unknown,
@@ -40,6 +43,7 @@ const OUTCOMES: [&str; 8] = [
 #[derive(Default)]
 pub struct GatewayMetrics {
     requests: [Counter; OUTCOMES.len()],
+    /// The requests that were sent again after a deadlock or a lock timeout.
     pub retries: Counter,
     /// From the arrival to the decision.
     pub transactions: Latency,

@@ -2,6 +2,9 @@
 //!
 //! A *resource* is a database under its name in the proxy's configuration. A *loss* is a failover or a restore in which it has
 //! lost commits.
+//!
+//! The *primary* is the database's writable server. A database is `checking` while the leader finds out from the proxies which
+//! server that is and logs it, or checks whether a restore has lost commits.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -29,7 +29,8 @@ pub enum SeataOutcome {
     Retry(String),
     /// The client cannot finish the branch, for this reason. An operator must resolve it.
     Blocked(String),
-    /// The database does not know the XA branch: it is finished, or not prepared yet.
+    /// The database does not know the XA branch: it is finished, or not prepared yet. The leader tries again for a while, and
+    /// then counts it as finished.
     UnknownXa,
 }
 

@@ -139,8 +139,8 @@ fn config(is_sole_voter: bool) -> openraft::Config {
     openraft::Config {
         cluster_name: "atone".to_owned(),
         heartbeat_interval: 200,
-        // With this option, a restarted leader campaigns at once. Only a sole voter does that. The node still has its log to
-        // apply, so any other voter can serve sooner.
+        // With this option, a restarted leader campaigns at once. It is on only for a sole voter. In a larger cluster another
+        // voter can serve sooner, because the restarted node must first apply its log.
         enable_leader_restore: Some(is_sole_voter),
         enable_elect: false,
         // openraft uses the maximum as the *lease*: the time after a leader's message in which a follower refuses other
@@ -322,6 +322,7 @@ impl Node {
                 && self.leads(term)
                 && self.has_applied_all()
             {
+                // A node that leads has applied all that is committed, so it counts as caught up.
                 self.first_commit.get_or_init(|| self.applied());
                 return term;
             }

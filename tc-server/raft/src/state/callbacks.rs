@@ -8,8 +8,8 @@
 //! and are delivered only after a commit. *Seata* is another coordinator, whose client library can use Atone instead. Such a
 //! client runs and finishes its own branches. Their `SeataMode` says how: by the client's own undo log (AT), by TCC or by XA.
 //!
-//! A *callback* is the pair of calls of a TCC branch or a saga step. The state makes no call itself. `Transaction::steps` derives
-//! from it what is due, and the leader makes those calls and logs their results. So a new leader goes on where the last stopped.
+//! A *callback* is the pair of calls of a TCC branch or a saga step. The state makes no call itself. `Transaction::steps` lists
+//! the calls that are due, and the leader makes them and logs their results. So a new leader goes on where the last stopped.
 //!
 //! Here a branch is *open* until it has failed or its phase two is done. The leader's `open_branches.rs` uses the word for
 //! another thing, a local transaction that is still running. An open branch has the status `Registered` while it waits for the

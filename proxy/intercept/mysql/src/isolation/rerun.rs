@@ -137,6 +137,8 @@ impl Restart {
                 QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
             }
         }
+
+        // The client gets no error of the run that was taken back, so that run must not count as a failed write.
         link.write_log.retrying();
         Ok(true)
     }
@@ -214,6 +216,8 @@ impl Rerun {
     pub(crate) fn set_up(&mut self, restart: Option<Restart>) {
         self.progress = Progress::SetUp;
         self.restart = restart;
+
+        // `true` marks the statement as repeatable, which starts that clock.
         self.retry = Retry::new(true);
     }
 

@@ -93,6 +93,9 @@ impl LevelTracker {
         self.begun = false;
         self.given = None;
         self.is_given_level_used = false;
+
+        // A CALL or EXECUTE shows no level. It leaves the own level unknown, but does not set `lowered`, which follows only the
+        // statements whose own text sets a level.
         if !sets_level {
             return;
         }
@@ -122,7 +125,7 @@ impl LevelTracker {
         self.overridden.then(|| self.given.unwrap_or(NamedLevel::Other))
     }
 
-    /// Whether the transaction's own level may be below REPEATABLE READ.
+    /// Whether a SET that the proxy has seen may have put the transaction's own level below REPEATABLE READ.
     pub(crate) fn is_lowered(&self) -> bool {
         self.lowered
     }
@@ -150,7 +153,8 @@ impl LevelTracker {
     }
 }
 
-/// The query for the session's default level.
+/// The query for the session's default level. The cast gives ASCII whatever the session's character set is, and the LIMIT
+/// overrides a `sql_select_limit` of 0.
 pub(super) fn level_query(mariadb: bool) -> &'static str {
     match mariadb {
         true => "SELECT CAST(@@tx_isolation AS BINARY) LIMIT 1",

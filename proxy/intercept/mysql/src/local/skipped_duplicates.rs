@@ -1,8 +1,9 @@
 //! The write-set entries for a statement that may have skipped a duplicate in an index on an expression.
 //!
 //! For example, `INSERT IGNORE` skips the address `Cy` because an undecided row has `cy`, and the index is on `lower(mail)`. If that
-//! row is undone, the insert should have taken place. In an index on columns, `touched` finds the lock that the statement has left
-//! on the existing entry. In an index on an expression it cannot, so the values are checked instead.
+//! row is undone, the insert should have taken place. In an index on columns, the statement leaves a lock on the existing entry,
+//! which `super::touched` finds by a query. No query is sure to reach the entry of an index on an expression, so the index's
+//! values are checked for global locks instead.
 //!
 //! A `WriteEntry` tells the check before a local commit which global locks to look for: exact keys, or whatever the statement has
 //! touched in some tables. `reach` has the tables that the statement may write. `Table::derived` has a table's keys on
@@ -31,7 +32,8 @@ pub(crate) async fn entries_for_skipped(mysql: &MySql, reach: &Reach, reserved: 
     };
     let mut entries = Vec::new();
     for name in &tables.written {
-        // The values were computed beforehand if the table had undecided rows. If the table cannot be read, none count as known.
+        // If the table had undecided rows, the proxy has computed and reserved the statement's values before it ran. If the
+        // table's definition cannot be read, none count as known.
         let mut computed = KeySet::default();
         if let Some((schema, table)) = name.split_once('.')
             && let Ok(Some(entry)) = mysql.table(schema, table).await
@@ -44,6 +46,8 @@ pub(crate) async fn entries_for_skipped(mysql: &MySql, reach: &Reach, reserved: 
         entries.push(if computed.is_empty() {
             WriteEntry::Unknown(Reach::only([name.clone()].into()), Trace::AnyComputedValue)
         } else {
+            // The keys are checked as shared ones, because a skipped row only relies on its duplicate. The caller adds another
+            // entry for the rows that the statement has written.
             WriteEntry::Keys(Locks { shared: computed, ..Locks::default() })
         });
     }

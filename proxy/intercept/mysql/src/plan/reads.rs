@@ -11,8 +11,9 @@
 //!   comparison*: a wider set of rows is read before and after it.
 //!
 //! After the write, the proxy must prove that the write has found no other rows than the query. Where locks have fixed the
-//! query's result, the server's count of written rows proves that. Otherwise the proxy needs more: each write that the server
-//! counts must show as a changed row, or an upsert's query must give the same keys again afterwards.
+//! query's result, the server's count of written rows proves that. Otherwise the write may have skipped one row and taken
+//! another, with the same count. So each row that the server counts must then be a captured row that has changed. The query of an
+//! upsert runs again after the write instead, and must give the same keys.
 //!
 //! A `Selection` is the analysis of such a query's text.
 
@@ -41,8 +42,9 @@ impl<C: Catalog> Planner<'_, C> {
     /// How reliably a query predicts the write, once each SELECT in it has a locking clause.
     ///
     /// The locks fix the result at REPEATABLE READ, where gap locks keep new rows out. At a lower level they suffice only if the
-    /// query is *monotone*: other sessions can add rows to its result, but not remove any. No lock fixes the result of a
-    /// *volatile* query, which reads the clock, calls a random function or assigns a variable.
+    /// query is *monotone*: other sessions can add rows to its result, but not remove any, so any difference shows in the
+    /// count. No lock fixes the result of a *volatile* query, which reads the clock, calls a random function or assigns a
+    /// variable.
     pub(super) async fn prediction(
         &self,
         query: &Selection<'_>,

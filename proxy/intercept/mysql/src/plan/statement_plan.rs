@@ -6,6 +6,9 @@
 //! The *template* is the statement without comments, and with a `?` in place of each value. The methods come in groups, by their
 //! cost: byte scans of the text, analyses of its tokens that are kept, and analyses of rare statements that are not. Most
 //! analyses start from the `Outline`, which has the tokens and the statement's structure.
+//!
+//! A text has no template if it cannot be lexed, has several statements or a version comment, or is very large. Neither has a SET
+//! or DDL with a string, which may be a password. Its plan is then built from the whole text.
 
 use super::{
     classify::{self, Facts, Inspection, Kind, Mentions, Parts, Role, Words},
@@ -379,7 +382,8 @@ impl Plan {
         {
             return false;
         }
-        // With quotes or a schema, those names may mean stored functions too.
+        // With quotes or a schema, those names may mean stored functions too. `tokens.is` holds only for an unquoted word that
+        // follows no dot.
         let Ok(outline) = self.outline() else { return false };
         let tokens = outline.cursor();
         let is_plain = |at: usize| {
@@ -517,7 +521,8 @@ impl Plan {
         self.role() == Role::Write && (self.says(b"UPDATE") || self.says(b"REPLACE"))
     }
 
-    /// Whether the statement may read or write a table that hands out blocks of ids.
+    /// Whether the statement may read or write a table that hands out blocks of ids. Hibernate's have any name, but always the
+    /// column `next_val`. `ID_TABLES` has those that are known by their names.
     pub(crate) fn may_use_sequence_table(&self) -> bool {
         let names_id_table = || ID_TABLES.iter().any(|table| self.says(table.name.as_bytes()));
         *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val") || names_id_table())

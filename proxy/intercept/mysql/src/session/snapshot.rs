@@ -39,11 +39,11 @@ fn may_take_snapshot(plan: &Plan) -> bool {
 /// A statement is about to run. `reads`: it, or code that it runs, reads rows without locking them.
 pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, reads: bool) {
     // Status flags without a transaction mean that the old one has ended, with one exception. With `autocommit` off, a first
-    // statement that has failed may have opened a transaction that no reply has shown. So the hints then stay, unless the
-    // snapshot was known to be taken.
+    // statement that has failed may have opened a transaction that no reply has shown. So the hints then stay. That case is
+    // ruled out once a statement has certainly read from the snapshot (`is_taken`), since its reply has shown the transaction.
     let has_ended = !link.state.in_transaction() && (link.state.autocommit() || tx.snapshot.is_taken());
 
-    // The first statement of an open transaction (`true`) directly follows its BEGIN.
+    // `is_first(true)` asks whether this is the first statement of an open transaction, and so directly follows its BEGIN.
     let follows_begin = link.transaction_start.is_first(true);
     if has_ended || follows_begin {
         // A new transaction has no snapshot yet.

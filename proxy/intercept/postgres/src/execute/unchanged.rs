@@ -5,7 +5,8 @@
 //! or prove that it writes nothing. `begin_counting` takes the baseline. `rely_on_counts` also notes that only the counters will
 //! show this statement's writes. Its last argument says that the statement is a `CALL` or `DO`, which may commit.
 //!
-//! A *block* is a transaction that began with BEGIN. A *local* statement is one outside any global transaction.
+//! A *block* is a transaction that began with BEGIN. It is *explicit* if the client has sent that, but the proxy opens blocks
+//! too. A *local* statement is one outside any global transaction.
 //!
 //! `Watch` says how the writes are found:
 //!
@@ -38,7 +39,8 @@ use atone_sql::{
 pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
     link.proceed()?;
     if statement.ends_transaction() {
-        // The client is about to end the transaction, so a block that the proxy has opened counts as the client's own.
+        // The client is about to end the transaction, so a block that the proxy has opened counts as the client's own. The proxy
+        // then does not end it itself at the next Sync.
         link.block.adopted();
     } else if let Some(why) = link.block.abort_reason() {
         return Err(why.clone().into());
@@ -84,7 +86,8 @@ pub(crate) async fn run_watched(
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
         Watch::Untracked | Watch::Read | Watch::LockingRead => {}
         // The statement's tables are known from its text, so it needs no row counters. `show_statement` shows it to operators,
-        // and notes it in the write log. If Atone then fails it, that log keeps a strict global transaction from committing.
+        // and notes it in the write log. If Atone then fails it, that log keeps the global transaction from committing without
+        // this write, if the transaction is *strict*.
         Watch::ByText => txn.show_statement(statement),
         Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
         // A SAVEPOINT whose name the proxy cannot parse.
@@ -139,7 +142,8 @@ async fn prepare_counted(
 ) -> Result<(), Stop> {
     let is_global = txn.binding.is_bound();
 
-    // `only_computes` means a SELECT whose user functions only compute values from their arguments.
+    // `only_computes` means a SELECT whose user functions only compute values from their arguments. Outside an explicit block, it
+    // takes the path below, like a statement that may write.
     if is_global && link.block.is_explicit() && statement.plan.only_computes(backend_of(&link.resource)).await
     {
         // It opens no branch. The counters still prove that it has written nothing.
@@ -171,7 +175,9 @@ async fn prepare_counted(
 /// Handles a CALL or DO outside a block, which could commit before the proxy has seen its writes.
 fn guard_against_own_commit(link: &mut Link, is_global: bool) -> Result<(), ClientError> {
     if !is_global {
-        // A fence protects a local procedure. But it cannot enforce that the session writes only under an xid.
+        // A local procedure may commit, because a *fence* keeps global transactions out of its tables while it runs
+        // (`ddl::fences`). But a session that may write only under an xid must be refused now, since the counters would show its
+        // write too late.
         return if link.settings.requires_xid { Err(ClientError::xid_required(None)) } else { Ok(()) };
     }
     if !link.resource.backend.mode().may_prepare() {

@@ -103,6 +103,8 @@ pub(crate) async fn check_access(
             let what = "the proxy cannot tell whether pg_hba.conf admits this address, and its allow_from is not set";
             Access::Refused(refusal(endpoint, origin, startup, what, Some("allow_from")))
         }
+        // The server itself can tell whether it needs TLS. If the proxy reaches it by a Unix socket, such a test would show
+        // nothing about a remote client, so that case takes the last arm.
         HbaVerdict::Unknown if masking.encryption && database.is_tls() => {
             try_plaintext(endpoint, applicant, masking).await?
         }

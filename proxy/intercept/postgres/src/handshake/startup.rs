@@ -15,7 +15,8 @@ use tokio::net::TcpStream;
 /// The size limit for a handshake message.
 pub(crate) const MESSAGE_LIMIT: usize = 1 << 20;
 
-/// The first byte of a TLS handshake. A startup packet starts with the high byte of its length.
+/// The first byte of a TLS handshake. No valid startup packet starts with it, because that starts with the high byte of its
+/// length, which is 0.
 const HANDSHAKE: u8 = 0x16;
 
 /// What a new connection asks for.
@@ -86,6 +87,7 @@ pub(crate) async fn read_request(route: &Route, client: TcpStream) -> io::Result
             }
             (Some(First::Session(startup)), _) => {
                 // A startup parameter cannot join a global transaction, whether it is given by its name or inside `options`.
+                // It is refused, because the session would otherwise write outside the transaction that its client has named.
                 let binds = |text: &str| text.to_ascii_lowercase().contains("atone.xid");
                 if startup
                     .parameters

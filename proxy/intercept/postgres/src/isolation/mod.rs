@@ -8,8 +8,9 @@
 //! * `read_scope` and `tables_read` find the rows that a statement reads, before it runs and afterwards.
 //! * `rows_read` waits until the writers of those rows are decided.
 //! * `before_images` answers a read from before images, and `views` expands its views for that.
-//! * `stale_saves` keeps a later write from saving those old values over the hidden change.
-//! * `guards` makes FOR UPDATE wait for undecided child rows, and advisory locks for their undecided holders.
+//! * `stale_saves` refuses a later write that may be computed from such a before image, if the change has committed since.
+//! * `guards` makes two locks last until the decision, as they would in one database. FOR UPDATE waits for the undecided rows
+//!   that reference its row, and an advisory lock waits for the undecided transactions that have held it.
 //! * `own_writes` keeps a global transaction from missing the writes of its own prepared XA branches.
 
 mod before_images;

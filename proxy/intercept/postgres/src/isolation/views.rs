@@ -33,7 +33,9 @@ const DEFINITION: &str = "SELECT pg_catalog.pg_get_viewdef(v.oid) FROM pg_catalo
             OR NOT pg_catalog.has_schema_privilege(t.relnamespace, 'USAGE')))";
 
 /// The same read without views, and the rows that it uses. `None` if it has no view, or one that cannot be expanded.
-/// The server must have accepted the read as the client has sent it.
+///
+/// The server must have accepted the read as the client has sent it. The expanded read no longer names the views, so only that
+/// first run checks the session's right to read them.
 pub(super) async fn expand_views(
     link: &mut Link,
     txn: &mut Transaction,
@@ -64,11 +66,14 @@ async fn expand_once(
     };
     let mut edits = Vec::new();
     for place in conditions.uses() {
-        // Each `place` is one name of a table or view in the read. A table stays.
+        // Each `place` is one name of a table or view in the read. A table stays. `may_query` lets the lookup ask the server.
         let may_query = true;
         if find_table(link, txn, place.text(), may_query).await?.is_some() {
             continue;
         }
+
+        // A subquery cannot stand in for every use of a view. For example, a WITH in the read could take the name of one of the
+        // view's tables.
         if !place.is_expandable() {
             return Ok(None);
         }

@@ -64,7 +64,8 @@ impl StreamCheck {
         }
 
         // `stock` may mean a *namesake* in another schema, and not the table that was checked. So no namesake may have changed
-        // either. `peek` gives `None` without a current lock view, and the finding then decides.
+        // either. `is_known` names the checked tables, which are no namesakes. `peek` uses the latest lock view, even if that is
+        // not current. It gives `None` only if the proxy has never had one, and the finding then decides alone.
         let has_changed_namesake =
             undecided.view().peek(|view| view.has_changed_namesake(self.since, &self.names, is_known));
         has_changed_namesake != Some(true)

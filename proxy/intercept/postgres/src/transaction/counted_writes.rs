@@ -42,7 +42,8 @@ pub(crate) struct LargeObjectWrites {
 }
 
 impl LargeObjectWrites {
-    /// Whether the transaction has changed any large object. Opening one for writing is no change.
+    /// Whether the transaction has changed any large object. Opening one for writing is no change. `has_overwritten_page` needs
+    /// no test, because it is set only together with a new object or with `has_other_change`.
     pub(crate) fn any(&self) -> bool {
         self.created > 0 || self.counted_pages > 0 || self.has_written_open_object || self.has_other_change
     }

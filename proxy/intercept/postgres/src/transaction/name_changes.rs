@@ -19,9 +19,10 @@ pub(crate) enum Setting {
     SearchPath,
     Role,
     Authorization,
-    /// The session's temporary tables and other DDL.
+    /// The session's temporary tables and other DDL. GRANT and REVOKE count too, because a cached name also says whether the
+    /// session may read its table.
     Definitions,
-    /// `atone.lock_wait` changes no name, but the lookup of a name reads it.
+    /// `atone.lock_wait` changes no name. But the query that looks a name up also reads it, and both are cached together.
     LockWait,
 }
 

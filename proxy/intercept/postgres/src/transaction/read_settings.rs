@@ -1,7 +1,12 @@
 //! What the proxy knows, without a query, of the settings that decide how a session's reads are checked.
 //!
 //! `may_keep_snapshot` and `may_hold_session_locks` are guesses from the text of the session's statements. They err towards true,
-//! and are never reset.
+//! and are never reset. A needless true costs only further checks:
+//!
+//! * With `may_keep_snapshot`, a read's snapshot may be older than the read, and show changes that have been undone since. So its
+//!   check looks back to the start of the transaction.
+//! * With `may_hold_session_locks`, the proxy lists the session's advisory locks before a statement that takes some, to tell the
+//!   new ones from the old.
 
 use crate::statement::{ISOLATION, Statement};
 use atone_proxy_branch::ClientError;

@@ -93,7 +93,8 @@ impl Pending {
             b'V' => {}
             b'G' | b'W' => self.copy_in(),
             b'Z' => {
-                // An error outside any client message makes the server discard nothing.
+                // A server that is ready discards nothing. `skipping` may still be set here, by an error that has answered no
+                // message of the client.
                 self.skipping = false;
 
                 // ReadyForQuery completes everything up to the oldest Query, FunctionCall or Sync.

@@ -1,15 +1,15 @@
 //! The *yielding* waits. Such a wait is for other transactions, and it gives way if it is part of a deadlock. So no other waiter
 //! becomes a deadlock victim because of it.
 //!
-//! A commit waits in this way for the transactions whose undecided rows it has read, which are its *dependencies*. So does a read
-//! that the application has guarded, as with an advisory lock. If a cycle runs through such a wait, only its edge in that cycle
-//! is removed. It goes on waiting for its other transactions.
+//! A commit waits in this way for the transactions whose undecided rows it has read, which are its *dependencies*. So does a
+//! session that has taken an advisory lock, for the undecided transactions that have held that lock before it. If a cycle runs
+//! through such a wait, only its edge in that cycle is removed. It goes on waiting for its other transactions.
 //!
 //! For example, the commit of A waits for B and C, and B waits for a lock of A. A then stops waiting for B, and still waits for
 //! C.
 //!
 //! A dependency may be *firm*, which forbids the commit while the writer is undecided. Such a commit fails when its wait gives
-//! way.
+//! way. With any other dependency, the commit goes on without that writer's decision.
 //!
 //! A `Party` is a global transaction, or a session outside any. In a cycle, each party waits for the next, and the last for the
 //! first.

@@ -71,7 +71,7 @@ impl Leader {
     /// future gives the answer once the entry is logged.
     ///
     /// `None` means that the request is no pipelined begin, or cannot be accepted early. The caller must then answer it like any
-    /// other.
+    /// other. Unlike `begin`, this does not check the log's format. For a proxy, that was checked when its stream opened.
     pub fn accept_begin(
         &self,
         tenant: &str,
@@ -81,8 +81,8 @@ impl Leader {
         let initiator =
             Initiator { tenant: tenant.to_owned(), creator: creator.clone(), owner: owner.clone() };
 
-        // The begin may be answered early only if the state is sure to take it: it is valid, the time in its xid is near the
-        // leader's, and the xid is new.
+        // The begin may be answered early only if the state is sure to take it: it is valid, and the xid is new. An xid also
+        // contains the time of its begin, and the state may refuse one whose time is far from the leader's.
         let usual = xid.begun_ms().abs_diff(self.now()) < MAX_SKEW_MS;
         let entry = entry(*xid, name, *timeout, initiator.clone()).ok().filter(|_| usual)?;
         let logged = self.node.read(|state| {

@@ -57,8 +57,8 @@ impl Leader {
     }
 
     /// Whether an application's account may commit. A transaction's *creator* is the account that its begin names, if any. A
-    /// transaction with a creator admits only that account. One without admits any, unless the request has `only_own`. Operators
-    /// use the HTTP API, which does not come this way.
+    /// transaction with a creator admits only that account. One without admits any, unless the request has `only_own`, which a
+    /// proxy sets under `commit_by = "creator"`. An operator's requests have no tenant, and `answer_http` does not check them.
     fn may_commit(&self, xid: Xid, account: &str, only_own: bool) -> bool {
         let admits = |creator: &str| if creator.is_empty() { !only_own } else { creator == account };
         self.node.read(|state| match state.transaction(xid) {
@@ -103,9 +103,9 @@ impl Leader {
 
     /// For how long a transaction has done nothing, if that is long.
     ///
-    /// A pause that has just ended counts too. Waiters may hold all connections of the application's pool, so that the holder
-    /// gets none. The first waiter that times out frees one, which lets the holder go on. The other waiters then find it active
-    /// again, and would not learn the cause.
+    /// If it is not idle now, the result is its latest long pause. Waiters may hold all connections of the application's pool, so
+    /// that the holder gets none. The first waiter that times out frees one, which lets the holder go on. The other waiters then
+    /// find it active again, and would not learn the cause.
     fn idle_time(&self, xid: Xid) -> Option<Duration> {
         // The `timeline` is the transaction's events, oldest first. A pause is the time between two of them.
         let (last, last_pause) = self.node.read(|state| {

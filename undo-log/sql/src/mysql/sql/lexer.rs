@@ -24,8 +24,8 @@ pub struct SqlMode {
     pub double_byte: Option<DoubleByte>,
 }
 
-/// The tokens of one statement. A list of over [`crate::token::LISTED`] elements is abridged: it may lack elements that differ
-/// from earlier ones only in their literals.
+/// The tokens of one statement. A long list in it, such as the rows of an INSERT, is abridged: after the first
+/// [`crate::token::LISTED`] elements, those that differ from an earlier one only in their literals are left out.
 pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
     collect(sql, stream(sql, mode))
 }
@@ -217,7 +217,7 @@ impl Lexer<'_> {
     }
 
     /// Reads `?`, or a numbered marker such as `?12`. The proxy writes those in its own copies of a statement, to tell its values
-    /// apart. No server accepts them.
+    /// apart. No server accepts them. In `?1a` the digit begins a name, so it is no part of the marker.
     fn parameter(&mut self) -> Kind {
         self.at += 1;
         let digits = self.sql[self.at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -281,7 +281,8 @@ impl Lexer<'_> {
         is
     }
 
-    /// Reads `x'0f'` or `b'01'`. The first quote always ends it.
+    /// Reads `x'0f'` or `b'01'`. Unlike a string it has no escapes, so a doubled quote is refused, like any byte that is no
+    /// digit.
     fn digits(&mut self) -> Result<Kind, LexError> {
         let start = self.at;
         let digit =

@@ -33,8 +33,8 @@ pub struct Nested {
 /// `nested_locks` can analyze the result. Sequelize sends this form to lock the derived table's rows. None for any other
 /// statement.
 ///
-/// The proxy replaces a locking read that has a LIMIT by a read of exactly the rows that it has locked. So the server never runs
-/// the client's original text.
+/// It does not matter whether the server would apply the outer clause to the derived table, because it never runs the client's
+/// original text. The proxy locks the rows itself, and replaces a locking read that has a LIMIT by a read of exactly those rows.
 pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let outline = outline(sql, mode).ok()?;
     let (outer, inner) = blocks(&outline)?;
