@@ -154,7 +154,8 @@ struct Builder<'a, D> {
 
 impl<D: DialectBranch> Builder<'_, D> {
     /// Adds each table's counter columns to the record, with the rows that got only *counter updates*. Those only add to the
-    /// declared counter columns, so their undo subtracts. Fails if a table has such rows, but no longer has counters.
+    /// declared counter columns, so their undo subtracts. The `ignored` columns are those that the undo never compares. Fails if
+    /// a table has such rows, but no longer has counters.
     fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
         for (&at, &table) in &self.tables {
             let entry = &self.branch.tables[at];
@@ -235,7 +236,8 @@ impl<D: DialectBranch> Builder<'_, D> {
         });
         let place = self.record.rows.len() as u32;
 
-        // An *orphan* referenced a missing parent before the branch, or was that parent. The record lists those for the undo.
+        // An *orphan* referenced a missing parent before the branch, or is that parent, which the branch has inserted. The undo
+        // must bring back that broken reference, so the record lists the rows for which it must not enforce the foreign key.
         if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, key.bytes.clone())) {
             self.record.orphans.push(place);
         }

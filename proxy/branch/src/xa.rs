@@ -8,6 +8,10 @@
 //! 3. Insert a row into the undo table, and prepare the local transaction.
 //! 4. Report the branch to the coordinator.
 //!
+//! Step 1 is needed because the undo of another transaction's undecided change would have to wait for the prepared row locks, and
+//! would then find its row changed. Step 2 precedes the prepare so that the coordinator knows every prepared branch, and finishes
+//! it even if the proxy crashes.
+//!
 //! A write is *captured* if the proxy records images of its rows. A branch becomes an XA branch when it has a write that is not,
 //! and may have captured writes from before that. `self.local` is the client's local transaction, and `branch.specific` is what
 //! only its dialect knows of the branch. A `Failure` says whether the coordinator may have registered the branch.

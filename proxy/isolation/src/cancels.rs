@@ -1,8 +1,9 @@
 //! Cancel requests for MySQL statements that wait in the proxy.
 //!
-//! A driver cancels a statement by sending KILL QUERY on another connection. Until the statement's wait has moved to the server
-//! ([`crate::server_wait`]), the KILL QUERY does nothing there. So the proxy that relays it tells the waiting session, and tells the
-//! other proxies through the coordinator.
+//! A driver cancels a statement by sending KILL QUERY on another connection. While a statement waits in the proxy for a global
+//! lock, the server takes its session for idle, so the KILL QUERY does nothing there. That changes only in a longer wait, for
+//! which the session runs a blocking statement on the server ([`crate::server_wait`]). So the proxy that relays the KILL QUERY
+//! tells the waiting session itself, and tells the other proxies through the coordinator.
 
 use std::{
     collections::HashMap,

@@ -1,7 +1,8 @@
 //! What the coordinator or an operator wants done with a branch that is rolled back.
 //!
-//! Usually that is a plain undo. If the undo is blocked by changed rows, an operator previews another *remedy*, and then orders
-//! it. The *digest* is a hash of the rows at the preview.
+//! Usually that is a plain undo. It is blocked if someone has changed the branch's rows without the proxy. An operator then
+//! chooses another *remedy*: overwrite those changes, subtract what the branch has added, or undo nothing. The operator previews
+//! the remedy, and then orders it. The *digest* is a hash of the rows at the preview.
 
 use crate::stop::Stop;
 use atone_protocol::resolutions::{Operator, Remedy, Summary};

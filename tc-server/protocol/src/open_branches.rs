@@ -23,9 +23,11 @@ pub struct OpenBranch {
 /// How an open branch ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BranchEnd {
-    /// No acknowledged write is missing: it has committed, has written nothing, or is registered and in doubt.
+    /// It has committed, or has written nothing. This also covers a registered branch whose COMMIT got no reply, because the
+    /// coordinator can learn that outcome from the database.
     Completed,
-    /// It has rolled back, and its client knows. That fails only a commit that was already requested.
+    /// It has rolled back, and its client knows. A global commit that was already waiting for it fails, because its caller may
+    /// count on the writes. A commit that is requested later can succeed.
     RolledBack,
     /// Its session has ended. The transaction can no longer commit.
     Lost,
@@ -40,7 +42,7 @@ pub struct OpenBranches {
     pub stream: u64,
     /// Includes rolled-back and lost ones until a leader has confirmed their end.
     pub branches: Vec<OpenBranch>,
-    /// The transactions whose begin an earlier leader may have accepted without logging it. A leader may answer a Begin before
-    /// its log entry is committed.
+    /// The transactions whose begin may be missing from the log. A leader may answer a Begin before its log entry is committed,
+    /// so after a failover the new leader may know of them only from this list.
     pub begins: Vec<Xid>,
 }

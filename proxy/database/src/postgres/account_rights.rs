@@ -11,10 +11,12 @@ use tokio_postgres::{Client, Error, types::Type};
 /// each of the applications' tables `t`, which `read` puts before it. The policies `p` are those that apply to the role, where
 /// the role 0 is PUBLIC. `s` gives the statement's letter in `pg_policy.polcmd`, and its bit in `pg_trigger.tgtype`.
 ///
-/// `is_beyond_read_policies` means that the role may write a row that it cannot read. Row-level security applies to it, and a
-/// policy allows the statement. But no SELECT policy is `true`, or has the same expression as that policy.
+/// `is_beyond_read_policies` means that the role may write a row that it cannot read, so that the proxy could not capture it.
+/// Row-level security applies to the role, and a policy allows the statement. But no SELECT policy is `true`, or has the same
+/// expression as that policy. For a DELETE that is its USING expression (`old`), and otherwise its WITH CHECK (`new`).
 ///
-/// `triggers` has the source of each function that the statement's enabled triggers run.
+/// `triggers` has the source of each function that the statement's triggers run. It counts those that fire in a normal session
+/// (`O`, or `A` for always), and not the server's internal ones for constraints.
 const RIGHTS: &str = "p AS (SELECT polrelid, polcmd::text, polpermissive, pg_get_expr(polqual, polrelid) AS old, \
         pg_get_expr(coalesce(polwithcheck, polqual), polrelid) AS new FROM pg_policy \
         WHERE EXISTS (SELECT FROM unnest(polroles) o WHERE CASE WHEN o = 0 THEN true ELSE pg_has_role($1, o, 'USAGE') END)) \

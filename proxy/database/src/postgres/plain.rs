@@ -71,6 +71,9 @@ macro_rules! other_flags {
 
 /// The foreign keys to the tables in `tree` that make every DELETE of a parent fail. The server runs their action as the owner of
 /// the child table, who may have revoked its own right for that action.
+///
+/// The action must read the child's rows. `confdeltype` is `c` for ON DELETE CASCADE, which then deletes them. The other actions
+/// update or lock them, which needs the right to UPDATE.
 macro_rules! powerless_children {
     () => {
         "FROM tree JOIN pg_constraint r ON r.contype = 'f' AND r.confrelid = tree.oid JOIN pg_class c ON c.oid = r.conrelid \
@@ -86,7 +89,13 @@ pub(super) const POWERLESS_CHILDREN: &str = concat!("SELECT c.relname::text ", p
 /// `storage`, `refusal`, or `encoding`, which is a refusal if a column may have text. The second is a text that can follow "it
 /// has", or the encoding's name.
 ///
-/// The encodings that are listed convert each character to UTF-8 and back.
+/// The encodings that are listed convert each character to UTF-8 and back. The lists in `other_flags!` are the known flags, with
+/// which a table is still plain.
+///
+/// A publication can make the server reject every UPDATE and DELETE of a table, and so an undo. That happens if its row filter
+/// (`prqual`), its column list (`prattrs`) or a generated column does not fit the table's replica identity. The query only finds
+/// the tables where that may be so, including those whose replica identity is an index (`i`). Planning the undo's statements then
+/// shows whether it is.
 pub(super) const PROPERTIES: &str = concat!(
     "SELECT 'encoding', getdatabaseencoding()::text WHERE getdatabaseencoding() NOT IN ('UTF8',  'EUC_CN', 'EUC_KR') \
      AND getdatabaseencoding() !~ '^(LATIN([1-9]|10)|WIN(125[0-8]|866|874)|ISO_8859_[5-8]|KOI8[RU])$' \
@@ -135,7 +144,7 @@ struct Type {
     /// The name of its send function.
     send: Option<String>,
     /// It is a domain inside another type, and has a NOT VALID constraint. An old value may violate that, so that the server
-    /// would reject it in the undo.
+    /// would reject it in the undo. A domain that is a column's own type has a separate check (`super::committed`).
     may_reject: bool,
 }
 

@@ -14,7 +14,8 @@ const OVERRIDING_METHODS: &[Method] = &[Method::PUT, Method::PATCH, Method::DELE
 /// The first of these routes that matches. Routes for the request's own method come first. A route is a method and a path
 /// pattern, whose requests each run in a global transaction.
 pub(crate) fn find<'r, B>(routes: &'r [Route], request: &Request<B>) -> Option<&'r Route> {
-    // Such a request outlives any transaction, so only a route that names GET gives it one.
+    // A WebSocket or an event stream stays open for longer than a transaction may last. So a route for any method does not match
+    // it. A route that names GET explicitly still does.
     let is_endless = opens_stream(request);
     let routes = routes.iter().filter(|route| !(is_endless && route.has_any_method()));
     let mut methods = std::iter::once(request.method()).chain(other_methods(request));
@@ -33,7 +34,8 @@ fn opens_stream<B>(request: &Request<B>) -> bool {
             || accepted.any(|one| one.trim_ascii().eq_ignore_ascii_case(b"text/event-stream")))
 }
 
-/// The methods whose handlers a framework may run for this request, besides that of its own.
+/// The methods whose handlers a framework may run for this request, besides that of its own. Their routes must match too, or such
+/// a handler would run without its global transaction.
 fn other_methods<B>(request: &Request<B>) -> &'static [Method] {
     match *request.method() {
         Method::HEAD => &[Method::GET],

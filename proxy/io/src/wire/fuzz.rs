@@ -19,7 +19,8 @@ use crate::wire::{
     postgres::{Bind, Fault, Parse, Pending, build, message, startup},
 };
 
-/// The MySQL decoders. The first two bytes select a command, capabilities and a parameter count.
+/// The MySQL decoders. The first byte is a command. In the second, bit 0 turns query attributes on, bit 1 turns `DEPRECATE_EOF`
+/// on, and the upper four bits are a parameter count. Bit 0 also picks between the two variants of other options.
 pub fn mysql_wire(input: &[u8]) {
     let [command, flags, payload @ ..] = input else { return };
     let attributes = flags & 1 != 0;
@@ -31,7 +32,7 @@ pub fn mysql_wire(input: &[u8]) {
     if Answer::read(payload).is_some() {
         greeting::strip_unrelayed(&mut payload.to_vec(), u32::MAX);
     }
-    // A codec is slow to create.
+    // A codec is slow to create, so only one command byte in 256 tries it.
     if *command == u8::MAX {
         let algorithm = if attributes { Algorithm::Zlib } else { Algorithm::Zstd { level: 1 } };
         let decoded = Codec::new(algorithm).expect("a codec").decode(payload);
@@ -64,6 +65,7 @@ pub fn mysql_wire(input: &[u8]) {
         }
     }
 
+    // A reply must end at the same byte, whether it arrives in small pieces or whole. `% 32` makes a known command likely.
     if let Some(expect) = command::expect(command % 32) {
         let capabilities = if flags & 2 == 0 { 0 } else { DEPRECATE_EOF };
         let in_pieces = end_of_reply(expect, capabilities, payload, count + 1);
@@ -92,11 +94,15 @@ pub fn postgres_wire(body: &[u8]) {
     let _ = (message::parameter(body), message::rows_of(message::command_tag(body)));
     let _ = (startup::read(body), startup::without_channel_binding(body));
     if let Some(bind) = Bind::read(body) {
+        // Read a parameter as `int8`, `text`, `uuid` and `jsonb`.
         let _ = [20, 25, 2950, 3802].map(|oid| bind.text(1, oid));
         let mut built = Vec::new();
         build::bind(&mut built, &bind);
         assert_eq!(Bind::read(&built[5..]), Some(bind));
     }
+
+    // Feed the tracker of outstanding replies. An ASCII byte is the type of a client's message. Any other is that of a server's
+    // message, with the high bit set.
     let mut pending = Pending::default();
     for byte in body {
         if byte.is_ascii() { pending.sent(*byte) } else { pending.answered(byte & 0x7f) }

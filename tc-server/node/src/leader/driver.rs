@@ -360,7 +360,8 @@ fn handle_outcome(
     // Queue the entry for `propose_reports`. If a competing entry keeps it from having an effect, the task is assigned again.
     memory.jobs.reported(key, Instant::now());
     memory.reports.push((entry, key));
-    // A commit may be waiting for this XA branch.
+    // The caller of a global commit waits until each XA branch is reported as committed, but not for that report's log entry. So
+    // wake it now.
     memory.notify(xid);
 }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub struct Topology {
     /// By their random id.
     pub reporters: BTreeMap<u64, Reporter>,
-    /// By resource name and lineage.
+    /// By resource name and lineage. The lineage is `None` if the proxy has sent none.
     pub primaries: BTreeMap<(String, Option<Lineage>), Primary>,
 }
 
@@ -35,7 +35,9 @@ pub struct Primary {
     pub server: String,
     /// Where proxies have reached it.
     pub addresses: Vec<String>,
-    /// Other servers that were writable at the same time as the primary, oldest first.
+    /// The servers that were refused as primaries, oldest first. Such a server was writable at the same time as the primary, or
+    /// is a former primary that lacks its successor's commits. They are remembered so that the leader does not mistake one, or
+    /// its successor at the same address, for the result of a failover.
     pub copies: Vec<String>,
 }
 

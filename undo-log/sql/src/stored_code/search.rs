@@ -57,8 +57,9 @@ pub struct Search {
     pub(super) restriction: Restriction,
     /// Set for an INSERT that skips or updates duplicates, if it lists its rows. It then takes the place of `restriction`.
     pub(super) conflict: Option<Conflict>,
-    /// The search can miss a row only if the table has more than one unique key. MySQL's upsert locks the row that it meets, and
-    /// can miss only one that conflicted by another key.
+    /// Set for MySQL's upsert, which can miss a row only if the table has several unique keys. InnoDB locks the duplicate that
+    /// the upsert meets by one key, so the lock check finds that row. It does not lock a second row, which had the upsert's value
+    /// of another key until an undecided change.
     pub(super) needs_several_keys: bool,
     /// The columns that the condition equates with the result of a claim, as `id` in `id = (SELECT … SKIP LOCKED)`.
     pub(super) claimed_columns: Vec<String>,

@@ -21,7 +21,9 @@
 //! image of a row. `splice` copies a part of the statement, with numbered markers in place of its `?`.
 //!
 //! A table has four kinds of keys: its row `key`, its other `uniques`, those that foreign keys of other tables reference
-//! (`referenced`), and its own foreign keys (`parents`).
+//! (`referenced`), and its own foreign keys (`parents`). `canonical` turns a key's values into the bytes of a lock key. Both
+//! sides of a foreign key use the encoding `Compared::AcrossForeignKey`, so that they get the same bytes even if one is CHAR and
+//! the other VARCHAR.
 
 use super::column::MySqlColumn;
 use super::{
@@ -261,7 +263,8 @@ impl ExpectedRows {
             return None;
         }
 
-        // The service account runs the query, so a client's literal is checked and written anew. It has no introducer before it.
+        // The service account runs the query, so a client's literal is checked and written anew. The query puts no character set,
+        // such as `_latin1`, before that literal.
         let is_introduced = false;
         Some(images_of_values(table, "(SELECT 1) one", |column| match row.image(table, column) {
             Some(image) => table.columns[column].kind.literal(&image),
@@ -295,7 +298,8 @@ impl ExpectedRows {
         }
         for key in &table.referenced {
             let value = canonical(table, key, &row, &mut weights, Compared::AcrossForeignKey);
-            // Only a DELETE makes a referenced value disappear.
+            // A DELETE makes the referenced value disappear, so it will need that lock too. An UPDATE does so only if it assigns
+            // those columns, which this prediction does not cover.
             if self.intent == Intent::Delete && given.has(key) {
                 own.extend(value);
             }

@@ -100,6 +100,9 @@ fn whole_row_key(table: &Table, row: &Row) -> Canonical {
 }
 
 /// The canonical value of one key of a row. It takes one of the `weights` for each string column. `None` if the key has a NULL.
+///
+/// `usage` chooses the encoding. `AcrossForeignKey` gives both sides of a foreign key the same bytes, although one may be CHAR
+/// and the other VARCHAR, or one may have ZEROFILL.
 pub(super) fn canonical<'w>(
     table: &Table,
     key: &Key,

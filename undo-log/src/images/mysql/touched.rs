@@ -156,6 +156,8 @@ pub fn excluding(
     let condition = read.filter.clone().unwrap_or(read.condition..read.condition);
     let start = subquery.start + condition.start;
     let end = subquery.start + condition.end;
+
+    // The newline ends any `-- comment` in the condition, which would otherwise swallow the parenthesis.
     let lead_in = match read.filter {
         Some(_) => format!("({}\n) AND", part(start..end)),
         None => "WHERE".to_owned(),
@@ -181,7 +183,9 @@ pub struct LockAttempt<'r> {
     pub tried: Vec<&'r Captured>,
 }
 
-/// The queries that lock these `rows` through this key. A row with a NULL in the key is not tried.
+/// The queries that lock these `rows` through this key, by which the service account finds the rows that others have locked. They
+/// force the key's index, because an INSERT locks a duplicate only in the index where it has found it. A row with a NULL in the
+/// key is not tried.
 pub fn lockable<'r>(table: &Table, key: &Key, rows: &'r [Captured], exclusive: bool) -> LockAttempt<'r> {
     let value = |row: &Captured| -> Option<Vec<String>> {
         let literal = |at: usize| table.columns[at].kind.literal(row.row.0[at].as_deref()?);
@@ -200,12 +204,15 @@ pub fn lockable<'r>(table: &Table, key: &Key, rows: &'r [Captured], exclusive: b
 }
 
 /// Queries by which a client's session tells its own row locks from those of others. There is one for each key. It asks for a
-/// shared lock without waiting, and so fails at once if another transaction has that row locked exclusively. A last query clears
-/// their errors, which MariaDB would keep. None if a key is damaged.
+/// shared lock without waiting, and so fails at once if another transaction has that row locked exclusively. If it succeeds, the
+/// caller counts the row as the session's own. A last query clears their errors, which MariaDB would keep. None if a key is
+/// damaged.
 pub fn ownership_tests(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
-    // On MariaDB, either of these two settings would turn the test into a rollback of the transaction. The first is switched off
-    // for the query. With the second on, the condition is false, so the query locks no row.
-    // The test then succeeds, so the caller treats the row as the session's own, and checks it for a global lock.
+    // On MariaDB, a failed test could roll back the client's whole transaction, in two ways:
+    //
+    // * With `innodb_snapshot_isolation`, if the row has changed since the snapshot. That setting is switched off for the query.
+    // * With `innodb_rollback_on_timeout`, if the row is locked. The condition is then false, so the query locks no row and
+    //   succeeds. The caller treats the row as the session's own, and checks it for a global lock.
     const NO_SNAPSHOT: &str = "/*M!110402 SET STATEMENT innodb_snapshot_isolation = OFF FOR */";
     const NO_ROLLBACK: &str = "/*M! NOT @@innodb_rollback_on_timeout AND */";
     let from = format!("SELECT 1 FROM {} FORCE INDEX ({})", name_of(table), identifier(&table.key.name));

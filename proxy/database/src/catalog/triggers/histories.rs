@@ -3,8 +3,8 @@
 //! The write shows only that the history accepts the row for the write. The undo fires the trigger with other values, and is blocked if
 //! the history rejects those. So each value must have a listed form, and its column must hold every result of that form.
 //!
-//! A *history* is an excluded table to which a MySQL trigger only appends, such as an audit log. An *obstacle* is the reason for
-//! refusing a write, as a text that can follow "it".
+//! An *excluded* table is one that Atone never locks or undoes (`exclude_tables`). A *history* is such a table to which a MySQL
+//! trigger only appends, such as an audit log. An *obstacle* is the reason for refusing a write, as a text that can follow "it".
 //!
 //! These are the listed forms, which `Computation` names:
 //!
@@ -111,7 +111,8 @@ fn holds_choice(target: &ColumnLimits, choice: &Choice<'_>, source: &Entry) -> b
 
 /// Whether a CHECK, a generated column, a foreign key or the partitions of the history read this column.
 fn is_constrained(history: &Entry, column: &str, value: &Term) -> bool {
-    // MariaDB's JSON is a text with this CHECK, which a document passes.
+    // MariaDB's JSON type is a LONGTEXT with `CHECK (json_valid(…))`. That CHECK is ignored for a value that a JSON function
+    // builds. It is also ignored for a `Chosen` value, such as `OLD.payload`, which is assumed to be JSON already.
     let is_document =
         value.calls(&["json_object", "json_array"]) || matches!(value.computation(), Computation::Chosen(_));
     let definition = history.create_statement().to_lowercase();

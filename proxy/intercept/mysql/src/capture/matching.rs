@@ -278,7 +278,9 @@ fn restricted_statement(
         return mysql_images::on_captured_rows(table, job.sql(), write, params, rows);
     }
 
-    // SKIP LOCKED may skip other rows the second time.
+    // A join keeps its own condition, so the planner has made its image query lock what it reads, and has refused random
+    // functions in it. It is restricted only if a cascade overlaps, or if it has SKIP LOCKED, which may skip other rows the
+    // second time.
     if !cascade_reaches_matched_row && !job.shared.has_skip_locked() {
         return None;
     }

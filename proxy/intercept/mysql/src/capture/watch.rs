@@ -223,8 +223,9 @@ impl Difference {
         self.gone.len() + self.changed.len() + self.new.len()
     }
 
-    /// Turns each changed row into one that is gone and one that is new. `after` includes their after images. This is for a row
-    /// that REPLACE has overwritten, where an UPDATE could not restore it.
+    /// Turns each changed row into one that is gone and one that is new. `after` includes their after images. This is for a
+    /// REPLACE on a table whose trigger advances a column, such as a version number. An undo by UPDATE would advance the
+    /// replacing row's value and lose the old one, so the undo must delete and insert instead.
     pub(crate) fn split_changed(&mut self, after: Vec<Captured>) {
         let keys: HashSet<&Datum> = self.changed.iter().map(|row| &row.key.bytes).collect();
         self.new.extend(after.into_iter().filter(|row| keys.contains(&row.key.bytes)));

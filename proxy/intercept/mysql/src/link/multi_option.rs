@@ -38,6 +38,8 @@ impl MultiOption {
         was_borrowed
     }
 
+    /// The state after COM_RESET_CONNECTION or COM_CHANGE_USER. The proxy gives a borrowed option back before it sends either, so
+    /// the server has it off if the client has.
     pub(crate) fn session_reset(&mut self) {
         *self = if self.is_on_for_client() { Self::Unconfirmed } else { Self::Off };
     }

@@ -17,7 +17,8 @@
 //!
 //! A `Behavior` also says whether the statement claims rows or skips duplicates.
 //!
-//! `Rerun` says whether a run can be taken back, and `Attempt::Repeat` asks the caller for the next run.
+//! `Rerun` says whether a run can be taken back. `Rerun::after_miss` takes it back and returns true if the statement may run
+//! again, and `Attempt::Repeat` then asks the caller for that run.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -83,6 +84,7 @@ pub(crate) async fn run_unparsed(
     treat: Treat,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
+    // On a replica, a read or CALL that locks no row and writes no protected table has nothing to check.
     if only_reads_on_replica(link, statement).await? {
         return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
     }
@@ -240,8 +242,9 @@ async fn is_checked_at_once(link: &Link, statement: &Statement, behavior: &Behav
     client_may_act_on_rows && !may_load(statement.plan().text())
 }
 
-/// Whether a statement of unknown reach must wait for the undecided rows of all tables. A load does not: under steady rollbacks
-/// it would never finish. Neither does a query of the `sys` schema, by which a DBA looks for the cause of a wait.
+/// Whether a statement of unknown reach must wait for the undecided rows of all tables. Two kinds do not. One loads data, by
+/// INSERT, REPLACE, LOAD or BINLOG: any rollback in the database could fail its run, so under steady rollbacks it would never
+/// finish. The other is a query of the `sys` schema, by which a DBA looks for the cause of a wait.
 fn may_search_anywhere(plan: &Plan) -> bool {
     let reads_sys = plan.is_plain_read()
         && plan.names().is_some_and(|names| names.qualifiers.iter().any(|one| one == "sys"));
@@ -314,7 +317,7 @@ impl Run<'_> {
             return Ok(None);
         }
 
-        // A client that uses `session_track_transaction_info` would notice the query below.
+        // A client that uses `session_track_transaction_info` would notice the query for the settings, below.
         if link.state.is_tracked() {
             return Ok(None);
         }
@@ -402,8 +405,8 @@ impl Run<'_> {
             AfterRun::Failed(error) => failure = Some(ClientError::miss(None, &error)),
         }
 
-        // Check its rows now if the client may act on the reply. An empty entry then only records that the transaction has
-        // written.
+        // Check its rows now if the client may act on the reply. Once they have passed, the commit need not check them again. An
+        // entry without keys takes their place, so that the write set still shows that a rollback would lose writes.
         if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error_code) && failure.is_none() {
             let ok = OkPacket::read(first_payload).filter(|_| first_payload.first() == Some(&OK));
 

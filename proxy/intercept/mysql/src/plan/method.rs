@@ -110,7 +110,8 @@ impl RunPlan {
         let lacks = |column: &String| tables().any(|table| table.column(column).is_none());
         let Write { verb, rows, conflict, assigned, .. } = &*self.write;
 
-        // An INSERT without a column list would have other keys.
+        // An INSERT without a column list gives its values by position. After such DDL, the plan would take the key from the
+        // wrong value.
         let gives_values_by_position = *verb == Verb::Insert && rows.columns.is_none();
 
         // A comparison would miss a row in which only a new column has changed. A REPLACE may change any column, and so may an
@@ -152,7 +153,8 @@ impl RunPlan {
         self.inserted.len() > 1 && self.inserted.iter().flatten().any(may_be_generated)
     }
 
-    /// The queries that evaluate an INSERT's key expressions. Each returns one row.
+    /// The queries that evaluate an INSERT's key expressions. Each returns one row, and its LIMIT ensures that even if the
+    /// session has set `sql_select_limit` to 0.
     pub(crate) fn key_queries(&self) -> Vec<String> {
         let query = |key_expressions: &[KeyExpression]| {
             let list: Vec<&str> = key_expressions.iter().map(|a| a.expression.as_str()).collect();

@@ -263,7 +263,8 @@ impl Sql {
         self.values().is_some()
     }
 
-    /// What the text carries for Atone: the xid tags and the trace in its comments, and whether it names `atone` elsewhere.
+    /// What the text carries for Atone: the xid tags in its comments, any W3C `traceparent` there, which is shown to operators,
+    /// and whether it names `atone` outside its comments.
     pub(crate) fn carried(&self) -> Carried {
         let LexedText { text, lexed, .. } = &*self.lexed;
         let mut carried = carrier::tags_of(text, lexed);

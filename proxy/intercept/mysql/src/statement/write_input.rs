@@ -41,7 +41,8 @@ impl WriteInput {
         }
         let mut planner = link.frontend.planner(&self.settings, scope);
         if scope == Scope::Global && calls_only_in_values(&self.sql.plan) {
-            // Such calls run only once, so the planner may accept routines that write only excluded tables.
+            // The proxy's own queries do not repeat such calls. So the planner may accept a routine that writes, provided it
+            // writes only tables that Atone never undoes (`exclude_tables`), as an id generator does.
             planner.accept_routines(&link.resource.rules);
         }
         planner.write(&self.sql.plan, values, level, &link.resource).await

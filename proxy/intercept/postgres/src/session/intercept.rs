@@ -149,7 +149,10 @@ impl Session {
             self.confirm_prediction().await?;
         }
         let Self { link, txn, relay, .. } = self;
-        // A Query is read again if the queue before it turns out to change the settings.
+
+        // Choose the settings under which the text is lexed. Earlier messages of the batch may still change them, which `syntax`
+        // allows for. A Query simply uses the last reported ones: `on_query` first runs the queue, and lexes it again if they
+        // have changed.
         let syntax = if tag == b'Q' { link.settings.reported_syntax() } else { link.syntax() };
 
         // If the relay has stopped at this message, it has already lexed the text.
@@ -161,8 +164,9 @@ impl Session {
         if !link.skips() && !link.recovery.has_deferred() {
             joined = join_by_tag(link, txn, message, about).await;
 
-            // A transaction with a write that is not captured can no longer join a global one. Unlike in the relay, the write
-            // needs no admission to its tables, and no earlier ReadyForQuery is outstanding.
+            // Record a write that is not captured, because its transaction can then no longer join a global one. The relay shares
+            // this record, and passes two more things: its permit to write a table that is not enlisted, and the number of
+            // ReadyForQuery messages that are outstanding. Neither exists here.
             if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
                 let admission = None;
                 let earlier_readies = 0;
@@ -262,7 +266,8 @@ impl Session {
             (_, Subject::Parse(parsed)) => on_parse(link, txn, message, parsed).await?,
             (b'P', _) => return Err(link.violated(MALFORMED)),
             (b'B', _) => on_bind(link, txn, message)?,
-            // The unnamed portal's Bind is withheld, and its Describe is answered when it runs.
+            // A Describe of the unnamed portal, which the server does not have: the proxy has *withheld* its Bind, to send a
+            // rewritten statement at the Execute. The Describe is answered then.
             (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
             (b'D', _) if body.starts_with(b"S") => on_describe_statement(link, message),
             (b'D', _) => link.pipeline.pass(&message.frame, Expected::DescribePortal),
@@ -294,6 +299,9 @@ impl Session {
     /// settings.
     async fn admit(&mut self, message: &Message, about: &Subject) -> Result<(), Stop> {
         let Self { link, txn, fences, reads, .. } = self;
+
+        // A step may run the queue, in which an earlier message may fail. This one is then skipped, unless it is a Sync or a
+        // Terminate.
         let proceed = |link: &Link| if matches!(message.tag, b'S' | b'X') { Ok(()) } else { link.proceed() };
         await_ddl(link, txn, message, about).await?;
         proceed(link)?;

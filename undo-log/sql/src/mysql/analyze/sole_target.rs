@@ -7,12 +7,14 @@ use crate::{
 };
 
 /// The table that a write changes. `None` unless it is one INSERT or REPLACE, or one UPDATE or DELETE without a join or a WITH
-/// clause.
+/// clause. It is also `None` if the text has a version comment (`/*! … */`), because the server may skip those tokens and so
+/// write another table.
 pub fn sole_target_of(outline: &Outline<'_>) -> Option<TableName> {
     if outline.has_version_comment() { None } else { written_table(outline) }
 }
 
-/// Like [`sole_target_of`], also if the write has a version comment that every server runs.
+/// Like [`sole_target_of`], but it reads the tokens in a version comment like any others. The caller must know that the server
+/// runs them.
 pub(super) fn written_table(outline: &Outline<'_>) -> Option<TableName> {
     let block = outline.sole_block().filter(|block| block.verb.writes())?;
 

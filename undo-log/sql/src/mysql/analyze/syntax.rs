@@ -1,4 +1,8 @@
 //! Distinguishes possible syntax errors from valid but unsupported statements.
+//!
+//! A client with a typo should get the server's syntax error, and not Atone's "unsupported". So the proxy has the server prepare
+//! a suspect statement before it refuses it. The statement is refused either way, and a wrong answer here only changes which
+//! error the client gets, or costs a round trip.
 
 use super::{cross_check, skeleton::is_small};
 use crate::mysql::sql::{SqlMode, outline};
@@ -17,6 +21,8 @@ pub fn may_be_syntax_error(sql: &[u8], mode: SqlMode) -> bool {
         (_, lexed) => return !lexed.is_err_and(|error| error.is_limit()),
     };
     let all = outline.cursor();
+
+    // A text with a version comment (`/*! … */`) is not judged, because the server may skip those tokens.
     if all.is_empty() || outline.has_version_comment() {
         false
     } else if all.is(0, "INSERT UPDATE DELETE") {

@@ -6,7 +6,7 @@
 //! - An undecided branch has changed or deleted the row, which an undo may bring back (`hidden_rows`).
 //! - The write has failed or was skipped because of an undecided row (`duplicates`, `skipped_inserts`).
 //! - A prepared XA branch of its own global transaction has written the row, which is still invisible (`prepared_rows`).
-//! - A join, subquery or trigger has searched a table with such a row (`indirect_reads`).
+//! - A join, subquery or trigger has searched a table that such a prepared branch has written (`indirect_reads`).
 //!
 //! `MissedRows` names the check that a statement needs. Its variants `Named` and `Unconfirmed` are not about missed rows, and
 //! only share the moment at which they are handled. A `Completion` is the end of one statement's reply, with its row count and
@@ -93,7 +93,8 @@ async fn checks_for_prepared_branches(
 ) -> Vec<MissedRows> {
     txn.writes.marks.note_statement(statement.class());
 
-    // Without an answer from the coordinator, the checks run, and the locks in the database decide.
+    // The checks are skipped only if the proxy knows that no prepared branch has written. If it cannot reach the coordinator to
+    // find out, they run. They read the advisory locks in the database, and so do not need the coordinator.
     let has_no_prepared_branch = matches!(txn.binding.prepared_writes().await, Ok(None));
     let mut checks = Vec::new();
     if !has_no_prepared_branch {
@@ -102,7 +103,9 @@ async fn checks_for_prepared_branches(
         }
         checks.push(MissedRows::IndirectReads);
     } else if txn.writes.counters.are_expected() && indirect_reads::may_run_code(link, statement).await {
-        // Stored code may assign any column. In the other case, the check for indirect reads notes that.
+        // A trigger or function may assign any column, which this branch's marks must say. `IndirectReads` would note that, but
+        // does not run here. `are_expected` says that the proxy reads the row counters in this transaction, as it does for a
+        // table with such code.
         txn.writes.marks.note_opaque();
     }
     checks
