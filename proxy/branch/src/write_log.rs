@@ -151,6 +151,9 @@ fn cause_of(kind: ErrorKind) -> Option<Cause> {
 /// Whether a repetition of the write will lock this key, unless it writes other rows. That holds for a row of the write's own
 /// table. It does not for a fence, which stands for a whole table, or for the key by which another branch marks its counter
 /// updates. `enlisted_name` spells the key's table as a shape does: in lower case, and without its schema.
+///
+/// Such a key is reported with the failure, and only a repetition that locks it withdraws that. A loop sends one shape for many
+/// rows, so the shape alone would let the next row's write pass for the repetition.
 fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
     !key.is_fence() && key.index() != COUNTER_MARK && enlisted_name(key.table()) == shape.table
 }

@@ -336,7 +336,8 @@ impl Binder<'_> {
         let is_in_key = self.table.unique_keys().flat_map(|key| &key.parts).any(|part| part.column == column);
         match (kind, self.table.storage(column)) {
             (ColumnKind::Number, Storage::Plain) => Some(Domain::Digits),
-            // `Scaled` is MySQL's DECIMAL.
+            // `Scaled` is MySQL's DECIMAL. Outside a unique key, these types get no domain. A comparison on them then counts as
+            // perhaps true, which can only cost a wait.
             (ColumnKind::Number, Storage::Scaled(..)) | (ColumnKind::Temporal, _) if is_in_key => {
                 Some(Domain::Bytes)
             }

@@ -32,7 +32,8 @@ pub const BRIEF_WAIT: Duration = Duration::from_millis(100);
 /// kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitKind {
-    /// The wait for a reservation. The statement has not run, and the wait's own limit covers the server's lock timeout.
+    /// The wait for a reservation. The statement has not run. The wait's own limit is at most the server's lock timeout, so the
+    /// server need not apply that too.
     Reservation,
     /// The statement may go on when the wait's own limit has passed, so the server's lock timeout must not fail it.
     Optional,
@@ -68,8 +69,8 @@ pub trait ServerWait: Send {
     /// Reads the reply to that statement.
     fn end_wait(&mut self) -> BoxFuture<'_, Result<(), Stopped>>;
 
-    /// Completes once the client has sent a cancel request through a proxy. On MySQL, a request since the statement has `begun`
-    /// counts. On PostgreSQL, it is the client's next request.
+    /// Completes once the client has sent a cancel request through a proxy. On MySQL, any cancel request since the time
+    /// `begun` counts. PostgreSQL ignores `begun`, and waits for the next cancel request.
     fn cancel_request(&self, begun: Instant) -> BoxFuture<'static, ()>;
 
     /// The error with which the server has closed the connection, as a message for the client.

@@ -227,7 +227,8 @@ fn may_reach_unnamed_objects(names: &Names) -> bool {
         || names.all.windows(2).any(drops_schema)
 }
 
-/// Whether two adjacent words drop a schema, and so affect tables that the statement does not name.
+/// Whether two adjacent words drop a schema, and so affect tables that the statement does not name. `replace` stands
+/// for MariaDB's `CREATE OR REPLACE DATABASE`.
 fn drops_schema(words: &[String]) -> bool {
     matches!((words[0].as_str(), words[1].as_str()), ("drop" | "replace", "database" | "schema"))
 }
@@ -259,7 +260,7 @@ pub(super) async fn read(
 
     // Read the bodies. A row has the kind, the schema, the owner, the object's own name, its time of creation, its text, and a
     // trigger's timing and event. The *owner* is the name by which a statement reaches the body: the table for a trigger, and
-    // otherwise the object itself.
+    // otherwise the object itself. On MySQL `ROUTINE_TYPE` is an ENUM, which `CONCAT` turns into plain text like the other kinds.
     type BodyRow = (String, String, String, String, Option<String>, Option<String>, String);
     let bodies: Vec<BodyRow> = conn
         .query(format!(

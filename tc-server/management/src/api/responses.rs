@@ -202,6 +202,7 @@ pub struct OpenBranch {
     pub resource: String,
     pub connection: u64,
     pub proxy: String,
+    // That is so once a commit has been requested, because the application may then count on these writes.
     /// Its rollback would fail the global transaction.
     pub awaited: bool,
 }
@@ -348,7 +349,8 @@ pub struct Message {
     pub target: String,
     // Messages with the same target and key are delivered in order. An empty key asks for no order.
     pub key: String,
-    // `waiting`, `delayed`, `ready` or `gave_up`.
+    // `waiting` for its transaction's decision, `delayed` until a later time, `ready` for delivery, or `gave_up`, after which
+    // only an operator's retry delivers it.
     pub state: String,
     pub attempts: u64,
     pub age_ms: u64,
@@ -361,6 +363,7 @@ pub struct Message {
 pub struct Lock {
     pub resource: String,
     pub table: String,
+    // What `key` is a value of: `PRIMARY`, a unique index, or the columns that a foreign key references.
     pub index: String,
     pub key: String,
     /// `shared` or `exclusive`.
@@ -492,6 +495,7 @@ pub struct Overview {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Problem {
+    // A *verdict* is a `HealthVerdict`. `two_writers` means that both Seata's client and a proxy write one `table`.
     /// `lost_commits`, `two_writers`, `stalled`, `unhealthy_proxy`, `clock_skew`, `audit_log` or `nacos`. A verdict also has
     /// `no_leader`, `unserved`, `no_database`, `settings_differ`, `missing_node`, `blocked`, `refused_server` and `delivery`.
     pub kind: String,
@@ -684,6 +688,7 @@ pub struct Health {
     pub reason: Option<String>,
     pub node_id: Option<u64>,
     pub leader: Option<u64>,
+    // The number of blocked rollbacks.
     pub blocked: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocked_rollbacks: Option<Vec<BlockedRollback>>,

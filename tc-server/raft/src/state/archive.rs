@@ -39,7 +39,7 @@ pub(super) struct Archived {
 struct Stored {
     header: Header,
     transaction: Transaction,
-    /// The transaction's skipped id as a *saga*, if it is such a list of calls to services.
+    /// The skipped field of the transaction: the id that its client gave it, if it is a *saga*, a list of calls to services.
     saga: Option<Arc<SagaId>>,
     branches: Vec<StoredBranch>,
     rows: CommittedRows,

@@ -9,8 +9,9 @@ use crate::{outline::Outline, token::Kind};
 use std::{collections::BTreeSet, ops::Range};
 
 /// How a body uses FOR UPDATE or FOR SHARE, from harmless to worst. The proxy cannot see which rows such a read locks, so
-/// `side_effects` counts it as a hidden effect. Inside a global transaction only `ToRead` counts, and outside one `ToWrite` does
-/// too.
+/// `side_effects` counts it as a hidden effect. Outside a global transaction both `ToWrite` and `ToRead` count, and make the
+/// statement wait for the tables' global locks. Inside one, `ToRead` is refused. `ToWrite` is accepted there: the rows that the
+/// routine writes get global locks, but any that it only locks get none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Locks {
     /// Not at all, or only inside a write of the same table, as job queues do.

@@ -6,8 +6,9 @@
 use super::{Canonical, Captured, ColumnKind};
 use std::sync::Arc;
 
-/// The suffix in the name of a key whose values the proxy cannot compare as the server does. All values of that key share one
-/// lock. Their bytes only show whether a row's value has changed.
+/// The suffix in the name of a key whose values the proxy cannot compare as the server does. Two values with different bytes
+/// might be equal, so all values of that key share one lock. The proxy still reads bytes for each row, but only to see whether a
+/// write has changed the row's value, and so needs that lock.
 pub const ANY_VALUE: &str = ", any value";
 
 /// When and how the values of a [`Derived`] are locked.
@@ -30,18 +31,21 @@ pub struct Derived {
     pub locked: Locked,
     /// Its columns.
     pub parts: Vec<DerivedPart>,
-    /// PostgreSQL: the name of a partial index's predicate value.
+    /// PostgreSQL: for a partial index, the name under which the server's result for its WHERE clause is found. A row takes the
+    /// lock only if it meets that clause.
     pub condition: Option<String>,
     /// The stored columns from which its values follow, in lower case.
     pub from: Vec<String>,
-    /// The server updates one of the columns in `from` by itself, as with `ON UPDATE CURRENT_TIMESTAMP`.
+    /// The server updates one of the columns in `from` by itself, as with `ON UPDATE CURRENT_TIMESTAMP`. So any UPDATE may
+    /// change its values. It is also set for an index on PostgreSQL, where `from` is not known.
     pub timed: bool,
 }
 
 /// A part of a [`Derived`] key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DerivedPart {
-    /// MySQL: the column's name or an expression, as SQL. PostgreSQL: the column's name, or the name of an index expression.
+    /// MySQL: the column's name or an expression, as SQL. PostgreSQL: the column's name, or a name that the proxy has made up
+    /// for an index expression, under which the server's result for it is found.
     pub value: String,
     /// Its kind. None for a MySQL expression.
     pub kind: Option<ColumnKind>,

@@ -46,7 +46,8 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
         (ColumnKind::Number, None) if storage == Storage::Plain => {
             Some(kind.expression_of(rounded_to_integer(expression)))
         }
-        // The string '0' is the year 2000, and the number 0 is the year 0000.
+        // The string '0' is the year 2000, and the number 0 is the year 0000. `CHARSET` tells them apart, because it gives
+        // `binary` for a number.
         (ColumnKind::Number, None) if storage == Storage::Year => {
             let value = format!("(\n{expression}\n)");
             kind.computed(&format!(
@@ -80,6 +81,9 @@ fn number_of_label(value: &str, full_type: &str) -> Option<String> {
     }
     // Labels may differ only by case, so an exact match comes first, and then one by the collation (`similar`). A string that
     // matches no label is left as it is. A number is a position, even if a label has its digits.
+    //
+    // `FIELD` gives the label's position, or 0 for none. `value` has its own parentheses, so `CONCAT{value}` is a call. It gives
+    // the value as a string, which `FIELD` compares as text.
     let value = format!("(\n{value}\n)");
     let position = |text: String| format!("NULLIF(FIELD({text}, {labels}), 0)");
     let exact = position(format!("CAST({value} AS BINARY)"));
@@ -185,6 +189,8 @@ pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &
         }
         Vec::from_iter(values.iter().map(|value| format!("({})", conflicts_with(value)))).join(" OR ")
     };
+
+    // `IS TRUE` turns a NULL into 0, and the cast keeps the digits from being converted to the session's character set.
     let digit_for = |value| format!("({}) IS TRUE", condition(std::slice::from_ref(value)));
     format!(
         "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {} {ALL_ROWS}",
@@ -296,8 +302,9 @@ fn has_computed_value(
     Vec::from_iter(equalities).join(" AND ")
 }
 
-/// The query that locks and reads rows in the order of the AUTO_INCREMENT column, from the number `first` on. It skips other
-/// sessions' new rows, which are still locked. `index` is the quoted name of an index to force.
+/// The query that locks and reads rows in the order of the AUTO_INCREMENT column, from the number `first` on. It finds the rows
+/// that a write has inserted with generated numbers, and skips other sessions' new rows, which are still locked. `index` is the
+/// quoted name of an index to force.
 pub fn numbered_from(
     table: &Table,
     column: usize,

@@ -88,6 +88,8 @@ impl Backend {
         let Syntax { now, by_index, outbox_by, .. } = self.syntax();
         let table = outbox_by("due");
         let target = self.literal(target);
+
+        // `(SELECT {now})` has the value of `{now}`. As a subquery, it is computed once and not for each row.
         let sql = format!(
             "{by_index}SELECT id, message_key, created_at, next_at <= (SELECT {now}), last_error <> '' FROM {table} \
              WHERE state = 'ready' AND target = {target} AND created_at >= {from} AND created_at <= {now} \
@@ -160,6 +162,8 @@ impl Backend {
         if !keys.is_empty() {
             let table = outbox_by("in_order");
             let target = self.literal(target);
+
+            // A message that was given up is left out, so that it does not hold up the later ones with its key.
             let query = format!(
                 "{select} {table} WHERE target = {target} AND message_key = {{key}} AND state <> 'gave_up' \
                  ORDER BY created_at, id LIMIT {{limit}}"

@@ -32,7 +32,8 @@ const MAX_EXCLUDED: usize = 5_000;
 #[derive(Default)]
 pub(crate) struct Skipped {
     tables: Vec<Lookup>,
-    /// The statement takes shared locks. It would not skip a row that is only shared, so the hold must take stronger locks.
+    /// The statement takes shared locks. A shared lock of the hold would not make it skip a row, so the hold must take stronger
+    /// locks.
     shares: bool,
 }
 
@@ -94,7 +95,7 @@ impl Skipped {
         let WriteInput { sql, settings, values } = write;
 
         // The write stays as it is if the client tracks the transaction's state (`session_track_transaction_info`), or has sent a
-        // parameter as long data.
+        // parameter as long data. The hold and the lock check after the run do not depend on the rewrite.
         if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
             return None;
         }

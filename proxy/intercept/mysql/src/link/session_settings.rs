@@ -129,7 +129,8 @@ impl SessionSettings {
         self.real_tables.insert(name);
     }
 
-    /// Whether the running statement may be DDL.
+    /// Whether the running statement may be DDL. A CREATE or ALTER of any kind has the effect `TemporaryTables`, and a DROP has
+    /// `Everything`.
     pub(crate) fn may_change_tables(&self) -> bool {
         matches!(self.pending, Effect::TemporaryTables | Effect::Everything)
     }
@@ -192,7 +193,8 @@ impl SessionSettings {
     /// Records a statement whose stored code is not checked, as outside a global transaction. A stored function or trigger may
     /// then create a temporary table. `views_call` says whether some view may call a stored function.
     pub(crate) fn note_unchecked(&mut self, plan: Option<&Plan>, views_call: impl FnOnce() -> bool) {
-        // The tables in `real_tables` stay confirmed only if the statement certainly runs no stored code.
+        // The tables in `real_tables` stay confirmed only if the statement certainly runs no stored code. While the settings are
+        // unknown, a SELECT may have been lexed under the wrong `sql_mode`, so its list of calls proves nothing.
         let calls_nothing = |plan: &Plan| {
             if plan.starts_with(&["SELECT"]) {
                 !views_call() && self.current.is_some() && (!plan.may_call() || plan.calls_only_built_ins())

@@ -60,7 +60,8 @@ impl ProtocolState {
         self.autocommit() && !self.in_transaction()
     }
 
-    /// The status flags that outlast a statement, apart from those that follow from the settings.
+    /// The status flags that outlast a statement, for the replies that the proxy writes itself. Flags that follow from the
+    /// settings, such as that for `NO_BACKSLASH_ESCAPES`, are left out.
     pub(crate) fn lasting_status(&self) -> u16 {
         self.status & (IN_TRANS | AUTOCOMMIT | IN_TRANS_READONLY)
     }

@@ -68,7 +68,8 @@ impl ReadPlan {
     /// 25 as with 2025, and with the parameter 25 as with 25.
     pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
         // A YEAR column tells two kinds of parameter from their literals. One is a number from 1 to 99. The other is the text
-        // `'0'`, `'00'` or `'000'`, which is the year 0000 as a parameter, and 2000 as a literal.
+        // `'0'`, `'00'` or `'000'`, which is the year 0000 as a parameter, and 2000 as a literal. All parameters are searched for
+        // that text, from `first_value` on.
         let first_value = 0;
         let has_doubtful_year = || values.has_short_year(query) || values.has_zero_as_text(first_value);
         let are_years_alike = self.has_no_year || !has_doubtful_year();
@@ -218,7 +219,8 @@ impl<C: Catalog> Planner<'_, C> {
     }
 }
 
-/// The columns that make a read return its own keys. That needs one result row for each row of one table.
+/// The columns that make a read return its own keys. That needs one result row for each row of one table. A read with SKIP
+/// LOCKED gets none, because it needs the key query, which can leave out the rows that have global locks.
 fn added_to(locking: &Locking, tables: &[Keyed]) -> Option<AddedColumns> {
     let [(entry, keys)] = tables else { return None };
     if !locking.single || !locking.plain || locking.skips || locking.nested.is_some() {

@@ -164,11 +164,12 @@ impl Transaction {
             self.snapshot.partly_rolled_back();
         }
         if self.scope() == Scope::Local && matches!(savepoint, Savepoint::RollbackTo(_)) {
-            // The server may have freed the rows. Those that stay locked are still checked at the commit.
+            // InnoDB keeps most row locks at a ROLLBACK TO, but frees those of the inserts that it takes back. So the
+            // reservations are given up. The rows that stay written are still checked at the commit.
             self.reservations.release();
         }
         match (savepoint, self.scope(), &mut self.branch) {
-            // A savepoint of unknown name may have replaced any other.
+            // A savepoint of unknown name may have replaced any other. That occurs only outside a global transaction.
             (Savepoint::SetUnknown, ..) => self.writes.forget_savepoints(),
             _ if !succeeded => {}
             (Savepoint::Set(name), Scope::Local, _) => self.writes.savepoint(name),
@@ -244,7 +245,7 @@ impl Transaction {
         autocommit: bool,
     ) -> Result<(), End> {
         // An autocommit write runs in a transaction of the proxy, which must end. `TOO_LARGE` says that the proxy's query has
-        // exceeded `max_allowed_packet`.
+        // exceeded `max_allowed_packet`. The server has then closed the connection, and `report_failure` ends the session.
         if autocommit || error.code == TOO_LARGE {
             return report_failure(link, error, None, autocommit).await;
         }

@@ -40,6 +40,8 @@ const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
 
 /// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
 /// Parameters are `text` unless the client declared a type, or cast a payload to `bytea`.
+///
+/// The proxy computes the real result. The `concat` only serves to use each parameter and to give a `text`.
 pub(crate) fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     let count = parameter_count(control);
     let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
@@ -99,9 +101,10 @@ fn read_argument(
 /// Whether the proxy can answer this control statement without a round trip. Either no transaction is open on the server, or the
 /// statement only joins the open one to a global transaction.
 ///
-/// `SET atone.xid` and the functions that store data always need the server. So does any statement while something is pending:
-/// an earlier message since the client's last Sync, a queued message, or a check of the row counters, the server's counts of
-/// changed rows. Such a check is pending while the transaction has a first reading to compare them with (`counters.known()`).
+/// `SET atone.xid` always needs the server, and so do `atone_tcc`, `atone_barrier` and `atone_publish`, whose arguments are
+/// stored or sent on (`carries_data`). So does any statement while something is pending: an earlier message since the client's
+/// last Sync, a queued message, or a check of the row counters, the server's counts of changed rows. Such a check is pending
+/// while the transaction has a first reading to compare them with (`counters.known()`).
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
     // The proxy must know the transaction status for its ReadyForQuery. After the client's BEGIN (`is_explicit`), only
     // `atone_join_local` qualifies, and only while that transaction has not failed (`OPEN`).

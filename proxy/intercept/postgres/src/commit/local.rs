@@ -33,8 +33,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// Returns the OID of each table that this transaction's DDL affects, with one of three kinds:
 ///
-/// `exclusive`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
-/// unique indexes or foreign keys. `referred`: referenced by a new foreign key.
+/// * `exclusive`: locked ACCESS EXCLUSIVE for any reason, including cascades and partitions.
+/// * `named`: has a weaker lock, and the DDL names it or has given it a trigger, a unique index or a constraint. CREATE TRIGGER
+///   and a new foreign key take SHARE ROW EXCLUSIVE, and CREATE INDEX takes SHARE.
+/// * `referred`: any other table with SHARE ROW EXCLUSIVE, which a new foreign key takes on the table that it references.
 ///
 /// Names are matched without their schema, which the session may no longer be allowed to see. Objects created
 /// by a routine are recognized by the age of their catalog rows.
@@ -188,8 +190,8 @@ async fn check_tables(
         backend_of(&resource).locked_as(&oids).await.map_err(CommitError::Backend)
     };
 
-    // For the `named` tables, wait only for the present holders. Their table locks do not keep new holders out, so a wait until
-    // they are free could starve.
+    // For the `named` tables, wait only for the present holders. Their weaker table locks still let in a FOR UPDATE or a foreign
+    // key, and so new holders. A wait until they are free could starve.
     txn.await_tables(link, names("named").await?, wait).await?;
     let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
 

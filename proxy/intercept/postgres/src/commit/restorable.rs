@@ -143,7 +143,8 @@ async fn rehearse(
     rows: &[RestoredRow<'_>],
 ) -> Result<Option<String>, CommitError> {
     // Collect all before images, and the kinds of statement that the undo will run. `Moved` is an update of the key, and
-    // `Resolved` has inserted rows that have been read.
+    // `Resolved` has inserted rows that have been read. `Inserted` and `Returned` are earlier forms that the commit has replaced
+    // by now, and a `Locked` row needs no undo.
     let mut statements = std::collections::BTreeSet::new();
     let mut images = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {

@@ -46,7 +46,8 @@ pub(crate) async fn run_command(
         Command::Begin => begin_block(link, frame),
         Command::Commit { chain } => run_commit(link, txn, frame, chain).await,
         Command::Rollback { chain } => run_rollback(link, txn, frame, chain).await,
-        // A `COMMIT` or `ROLLBACK` where writes are not checked.
+        // A `COMMIT` or `ROLLBACK` outside a global transaction, in a session whose local writes are not checked for global
+        // locks. The proxy has recorded no writes, so it only notes the end of the block.
         Command::End { chain } => {
             link.pipeline.pass(frame, Expected::Execute);
             link.block.ended(chain);

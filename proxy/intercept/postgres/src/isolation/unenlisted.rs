@@ -62,7 +62,7 @@ pub(crate) fn passage_of(
         }
 
         // Transaction control passes only if it is alone in its batch. The ReadyForQuery that follows then reports the block, as
-        // it does after a simple Query.
+        // it does after a simple Query. A Query that only begins or ends a block is no possible write, and does not get here.
         if about.moves_block() {
             let is_alone = !link.batch.awaits_sync() && matches!(later.next(), Some((b'S', _)));
             return if is_alone { Passage::Pass } else { Passage::Intercept };
@@ -127,7 +127,7 @@ fn admit_unchecked(
 }
 
 /// Queues an intercepted Execute unchanged if its write is admitted. Returns whether it is. A statement of a simple Query, or an
-/// Execute with a row limit, is never admitted here.
+/// Execute with a row limit, is never admitted here. It gets the usual lock check, which is always correct.
 pub(crate) fn pass_unenlisted(
     link: &mut Link,
     txn: &mut Transaction,
@@ -139,8 +139,8 @@ pub(crate) fn pass_unenlisted(
     }
     let Some(admitted) = admit_unchecked(link, txn, reads, &execution.statement) else { return false };
 
-    // The transaction keeps the admission until the server has finished the write, and can no longer join a global transaction.
-    // The 0 says that no ReadyForQuery of an earlier batch is outstanding.
+    // The transaction keeps the admission until the server has finished the write. With an unchecked write, it can no longer join
+    // a global transaction. The 0 says that no ReadyForQuery of an earlier batch is outstanding.
     txn.unchecked.sent(Some(admitted), 0);
 
     // Queue the messages that must precede the Execute, as far as the server has not got them.

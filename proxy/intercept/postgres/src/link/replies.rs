@@ -175,6 +175,7 @@ impl<'a> Replies<'a> {
     ) -> io::Result<()> {
         match (message.tag, expected) {
             (b'D', Expected::Execute) => return self.row(message, action),
+            // `Nothing` is an empty Query of the proxy. Its reply ends with the ReadyForQuery that follows.
             (b'I', Expected::Nothing) => {}
             (b't', Expected::DescribeStatement) if action != ReplyAction::Pass => {
                 self.parameter_types = message.frame.clone()
@@ -304,7 +305,8 @@ impl<'a> Replies<'a> {
         expected: Expected,
         action: ReplyAction,
     ) -> io::Result<()> {
-        // Count the client's own Parse and Close messages that have succeeded.
+        // Count the client's own Parse and Close messages that have succeeded. After an error, that tells which of the prepared
+        // statements the server has really created or removed.
         if matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass {
             self.ran.named += 1;
         }
@@ -330,6 +332,7 @@ impl<'a> Replies<'a> {
             (_, ReplyAction::KeepDescription) => {
                 self.ran.descriptions.push([&self.parameter_types[..], &message.frame].concat());
             }
+            // The proxy has kept the client's repeated Parse from the server, and has sent a Describe instead (`withheld_parse`).
             (_, ReplyAction::AnswerParse) => self.reply.extend(PARSE_COMPLETE),
             (b'T', ReplyAction::Withhold) => self.withheld.extend(&message.frame),
             (b'T', ReplyAction::DropNoData) | (_, ReplyAction::Pass) => self.reply.extend(&message.frame),

@@ -16,8 +16,9 @@ pub(crate) struct ServerConnection {
     /// shows whether the session is on the primary. It is empty until the session first enters a global transaction, and is then
     /// derived from `reported_identity`.
     pub identity: Arc<str>,
-    /// What the server has answered to the identity query at the start of the session. It differs from `identity` only if the
-    /// server's statistics have been reset.
+    /// What the server has answered to the identity query at the start of the session. The answer has the time at which some
+    /// statistics were last reset, because a crash resets them. If an administrator resets them, the answer changes and
+    /// `identity` stays. Otherwise the two are equal.
     pub reported_identity: String,
     /// The session's entry among those that a cancel request can reach.
     pub cancellable: Cancellable,

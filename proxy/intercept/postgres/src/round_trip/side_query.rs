@@ -3,6 +3,8 @@
 //!
 //! The proxy uses such *side queries* to resolve names, read settings and find the keys that a statement will lock. In a
 //! transaction block the query runs under a savepoint that is rolled back. In an idle session it is a transaction of its own.
+//! The exception is an *implicit* transaction, which statements form up to a Sync if there is no BEGIN. It has no savepoints, so
+//! the query's locks stay there, and its error fails the client's statement.
 //!
 //! The client's own messages wait in the queue `link.pipeline`. A side query gets a separate queue (`beside`), and its replies do
 //! not reach the client. The exception is the notifications and changed settings among them (`keep_async`). `link.skips()` says

@@ -158,7 +158,8 @@ impl WriteSet {
                 self.mentioned.add_argument(&argument);
             }
         }
-        // The text also has the values that are no markers, such as those in the body of a DO.
+        // The text also has the values that are no markers, such as those in the body of a DO. These are only hints, so they
+        // may be left out, as they are for a plain write and for a text that is not ASCII.
         if !matches!(execution.statement.class(), Class::Write(_)) && execution.statement.text.is_ascii() {
             self.mentioned.add_text(&execution.statement.text);
         }
@@ -233,11 +234,12 @@ impl WriteSet {
         self.named = NamedWrites::default();
     }
 
-    /// Forgets the writes of a transaction that has ended. Four fields need no reset here:
+    /// Forgets the writes of a transaction that has ended. Five fields need no reset here:
     ///
     /// * `to_check` and `before_queue` belong to the queue. The next round trip or the client's Sync clears them.
     /// * `marks` is taken by the commit of a branch, or else is reset by the first Sync that leaves no block open.
     /// * `reserved` has the id of the old branch, so `newly_locked` ignores it for the next one.
+    /// * `commit_chains` is set anew by each COMMIT that has writes. A stale true only costs the next XA branch one query.
     pub(crate) fn discard(&mut self) {
         self.branch = None;
         self.running.clear();

@@ -113,7 +113,8 @@ impl TableClaims {
 }
 
 /// The tables in which these exclusive and shared keys lock rows. Two kinds of key are left out. A *fence* covers a whole table
-/// and stands for no row. A shared key for which `is_reference` holds only comes from a write of a child row.
+/// and stands for no row. A *reference* (`is_reference`) is the shared key that a write of a child row takes on its parent. That
+/// write changes no row of the parent's table.
 pub(in crate::leader) fn tables_of(keys: &[LockKey], shared: &[LockKey]) -> Vec<String> {
     let shared = shared.iter().filter(|key| !is_reference(key.index()));
     let tables: BTreeSet<&str> =
