@@ -215,8 +215,8 @@ impl CommittedRead<'_> {
         let branches = self.branches_in(snapshot.window()).await?;
         let unsure = branches.iter().filter(|seen| snapshot.is_unsure_of(seen)).map(|seen| seen.branch.id);
         let unsure = Vec::from_iter(unsure);
-        // A commit deletes its undo records too. Without a leader the proxy may not have heard of that commit, so a missing
-        // record would prove nothing.
+        // A record is also missing if its transaction had committed before the snapshot, which then does have its changes.
+        // Without a leader the proxy may not have heard of that commit, so a missing record would prove nothing.
         let may_tell = self.undecided.coordinator().connected() && (1..=MAX_ROWS).contains(&unsure.len());
         if may_tell { Ok(unsure) } else { Err(NoImages::UNSURE) }
     }
@@ -224,8 +224,9 @@ impl CommittedRead<'_> {
     /// The rows to replace in a snapshot that has been taken. The transactions that have changed them must stay hidden in it, so
     /// this also returns the `snapshot` with their branches added.
     pub async fn in_snapshot(&self, snapshot: &KeptSnapshot) -> Result<(Guess, KeptSnapshot), NoImages> {
-        // `siblings` will be the other branches of the hidden transactions, in any table. A transaction may commit between this
-        // question and the one for the read's rows, so this one comes first.
+        // Hiding a transaction means hiding all its branches, also those in tables that this read does not use (`siblings`). They
+        // are listed before the read's rows are chosen. In the other order, the transaction could commit in between and leave the
+        // view, and its other branches would be lost.
         let window = snapshot.window();
         let mut siblings = self.branches_in(window).await?;
 
@@ -430,7 +431,8 @@ fn old_row(versions: &[Version<'_>]) -> Result<OldRow, NoImages> {
         return Err(NoImages("the proxy does not know which of a row's changes was the first"));
     }
 
-    // Collect the columns that the updates have changed. There is no such list after an insert or a delete.
+    // Collect the columns that the updates have changed. The rewritten read can then keep the table's row, and replace only those
+    // values. There is no such list after an insert or a delete, where the whole row is left out or added.
     let mut changed = Some(BTreeSet::new());
     for Version { effect, .. } in versions {
         match (effect.before, &effect.row.after, &mut changed) {

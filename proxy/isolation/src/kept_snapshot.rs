@@ -10,7 +10,8 @@
 //!
 //! * The branch held its global locks throughout the window.
 //! * The branch came or went within the window, but the snapshot has its undo record. A branch commits that record with its rows,
-//!   and its undo ends the record. So the snapshot has the branch's changes if, and only if, it has that record.
+//!   and its undo marks the record as undone when it restores them. So the snapshot has the branch's changes if, and only if, it
+//!   has that record without the mark.
 //!
 //! Once images have answered a read, they must answer all later reads too, also after the branch has committed, or the reads
 //! would not repeat. Only the transaction's own change of a row ends that.
@@ -191,8 +192,9 @@ impl KeptSnapshot {
         let has_record = self.examined.get(&seen.branch.id) == Some(&true);
 
         // These are the two ways of the module comment. The first line: the branch had its locks before the window began, and
-        // kept them through it, or an earlier read has hidden it. The second line: the snapshot has its undo record. A split
-        // commit then counts only if it is hidden already.
+        // kept them through it, or an earlier read has hidden it. The second line: the snapshot has its undo record. For a split
+        // commit the record is not enough, because an earlier read may have shown the committed change. It counts only if it is
+        // hidden already.
         seen.registered_at <= self.window().since && (has_outlasted || was_hidden)
             || has_record && (seen.state != BranchState::SplitCommit || was_hidden)
     }

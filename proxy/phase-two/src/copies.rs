@@ -19,6 +19,7 @@ impl Copies {
         record: &UndoRecord,
         (at, entry): (usize, &Entry),
     ) -> Result<Option<Self>, BackendError> {
+        // A row that the branch has added has only an after image, and one that it has removed only a before image (`first`).
         let own = record.rows.iter().zip(record.first_images()).filter(|(row, _)| row.table as usize == at);
         let rows: BTreeMap<&Datum, &Row> =
             own.filter_map(|(row, first)| Some((&row.canonical, row.after.as_ref().or(first)?))).collect();
@@ -33,7 +34,8 @@ impl Copies {
     }
 
     /// Fills in `current`, the present state of each of the record's rows, for its table `at`. Each row that the branch has added
-    /// counts as present and uses up one counted copy. Once those run out, the further ones count as missing.
+    /// counts as present and uses up one counted copy. Once those run out, the further ones count as missing. A row that the
+    /// branch has removed is left as it is, since any equal row in the table counts as another copy.
     pub(crate) fn assign(mut self, record: &UndoRecord, at: usize, current: &mut [Option<Row>]) {
         for (row, current) in record.rows.iter().zip(current).filter(|(row, _)| row.table as usize == at) {
             if let (Some(after), Some(count @ 1..)) = (&row.after, self.0.get_mut(&row.canonical)) {
@@ -46,6 +48,7 @@ impl Copies {
     /// The counts that the table `at` must have after these steps of an undo. An insert adds a copy, and a delete removes one.
     pub(crate) fn after(mut self, record: &UndoRecord, at: usize, steps: &[Step<'_>]) -> Self {
         for step in steps {
+            // Only a change of a key gives a step two rows, so here it has one.
             let row = &record.rows[step.rows[0]];
             if let Some(count) = self.0.get_mut(&row.canonical).filter(|_| row.table as usize == at) {
                 *count += i64::from(step.to.is_some()) - i64::from(step.from.is_some());

@@ -49,7 +49,8 @@ impl Subscription {
         self.signal.cancelled().await;
     }
 
-    /// Clears the signal, so that the next undo attempt sets it again.
+    /// Clears the signal once the session has reacted to it, so that its next wait does not return at once. The next attempt of
+    /// the undo sets it again. Other subscribers keep the old signal, which stays set until they acknowledge it too.
     pub fn acknowledge(&mut self) {
         let Some(mut entry) = self.all.by_xid.get_mut(&self.xid) else { return };
         if entry.signal.is_cancelled() {

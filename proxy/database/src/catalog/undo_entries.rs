@@ -71,7 +71,8 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
         let asked = Instant::now();
         let entry = read.await?.map(Arc::new);
 
-        // An entry that blocks the undo is read again, because a grant may be the fix.
+        // An entry that blocks the undo is not cached. A grant may be the fix, and would not change the version. Nor is an entry
+        // cached without a version, since nothing could confirm it.
         if let (Some(entry), Some(version)) = (&entry, version)
             && entry.table.is_ok()
             && !entry.has_blocking_triggers()

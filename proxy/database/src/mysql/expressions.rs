@@ -245,7 +245,8 @@ impl<'a> Expressions<'a> {
     fn as_zoned(&self, expression: &Expression, mariadb: bool) -> Option<ZonedExpression> {
         let role = match expression.place {
             Place::StoredColumn => {
-                // The role keeps the first word of the column's type.
+                // The role keeps the column's type without its attributes, such as `decimal(10,2)`. The proxy needs it to compare
+                // the stored value with the expression's result.
                 Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
             }
             // Without an index, the server keeps no result of a virtual column.
@@ -275,8 +276,8 @@ impl<'a> Expressions<'a> {
         } else {
             Converts::Nothing
         };
-        // `sql` lets a query evaluate the expression. No query can evaluate `CAST(… AS … ARRAY)` of a multi-valued index, and
-        // `(NULL)` marks that.
+        // `sql` lets a query evaluate the expression, to compare its result in two sessions. No query can evaluate `CAST(… AS …
+        // ARRAY)` of a multi-valued index. `(NULL)` marks that, and such an index is left out of the comparison.
         let sql =
             if self.has_word(&expression.tokens, "ARRAY") { "(NULL)" } else { self.text(&expression.tokens) };
         let inputs = inputs.into_iter().map(|column| column.name.clone()).collect();

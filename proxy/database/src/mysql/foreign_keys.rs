@@ -67,7 +67,8 @@ fn table_in(column: &str) -> String {
     decoded(&format!("SUBSTRING_INDEX({column}, '/', -1)"))
 }
 
-/// SQL that decodes a name from the filename encoding.
+/// SQL that decodes a name from the *filename* encoding, in which InnoDB stores it. For example, `a-b` is stored as `a@002db`.
+/// The conversion to `binary` makes the server take the bytes as they are.
 fn decoded(name: &str) -> String {
     format!("CONVERT(CONVERT({name} USING binary) USING filename)")
 }
@@ -88,7 +89,8 @@ async fn of_dictionary(conn: &mut Conn, table_name: (&str, &str)) -> Result<Fore
     let to_table = query("UNIQUE_CONSTRAINT_SCHEMA", "REFERENCED_TABLE_NAME");
     let from_table = query("CONSTRAINT_SCHEMA", "TABLE_NAME");
 
-    // Each row is one column of a key, in the key's order.
+    // Each row is one column of a key. They are sorted by schema, constraint and `ORDINAL_POSITION`, and so come in the key's
+    // order. A self-reference matches both queries, and UNION lists it once.
     let both = format!("{to_table} UNION {from_table} ORDER BY 1, 2, 10");
     type Column = (String, String, String, String, String, String, String, String, String, u32);
     let (schema, table) = table_name;

@@ -25,8 +25,18 @@ use tokio_postgres::{Error, Row};
 /// `generate_series` is wrapped in an array, because the planner expects 1,000 rows from a bare one, and would scan whole
 /// catalogs for them.
 ///
-/// B-tree support function 4 says whether equal values have equal bytes, and strategy 3 is the equality operator. `typsend = 0`
-/// means that a type has no binary format. The table's own indexes come first, beginning with the primary key.
+/// The aliases are `i` for the index, `k.at` for the position of a part, `a` for its table column, `y` for its type, `l` for its
+/// collation, and `o` for its equality operator. That operator is an exclusion constraint's own (`conexclop`), and otherwise
+/// strategy 3 of the B-tree operator class. The fields of `Index` and `Part` explain the result's columns.
+///
+/// * `is_bytewise`: B-tree support function 4 (`p`) says whether equal values have equal bytes. An exclusion constraint usually
+///   has another kind of index, so for it there is a list of such types.
+/// * `has_builtin_equality` is false for `citext`, `hstore` and `ltree`, which come from extensions with their own `=`.
+/// * `typsend = 0` means that a type has no binary format.
+/// * An index that is not `indisready`, as early in CREATE INDEX CONCURRENTLY, gets no entries from writes yet. It is left out if
+///   it has expressions, which the server does not evaluate until then either.
+///
+/// The table's own indexes come first, beginning with the primary key.
 pub(super) const QUERY: &str = "SELECT i.indexrelid AS index_oid, coalesce(root.relname, x.relname) AS index_name, \
     i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL AS covers_all_rows, a.attname AS column_name, \
     coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
@@ -67,7 +77,9 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid AS index_oid, coalesce(root.
 /// The fourth column marks expressions that may fail, for rows of child tables or rows that an invalid index has not seen. The
 /// last column is the partition constraint.
 ///
-/// Deparsing an expression locks the table, which the client's own session may have locked. The query then times out.
+/// Deparsing an expression locks the table, which the client's own session may have locked. So the query sets a short
+/// `lock_timeout`, and fails instead of hanging. The `set_config` stands in the condition of a CASE, so that it runs before the
+/// deparsing.
 pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), k.at, \
     CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE WHEN k.at IS NULL \
         THEN pg_get_expr(i.indpred, i.indrelid) WHEN k.at < 100 THEN pg_get_indexdef(i.indexrelid, k.at + 1, false) \
@@ -231,7 +243,8 @@ fn derived_key(index: &Index, forms: &[Option<Form>], described: &[Described]) -
         parts,
         // A row of a partial index takes the lock only if it meets the predicate.
         condition: index.partial.then(|| index_value(&index.name, None)),
-        // The columns that an expression depends on are not known, so its value may change with any UPDATE.
+        // The columns that an expression depends on (`from`) are not known. `timed` stands for a value that can change without an
+        // assignment to those, so setting it makes every UPDATE count as a possible change.
         from: Vec::new(),
         timed: true,
     })

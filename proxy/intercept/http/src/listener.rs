@@ -35,7 +35,8 @@ const IDLE: Duration = Duration::from_secs(75);
 /// The pause after `accept` fails, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections until `closing` is cancelled. Open connections then finish their current requests.
+/// Accepts connections, at most `max_connections` at a time. The caller drops this future when `closing` is cancelled. The open
+/// connections watch that token themselves, and then finish their current requests.
 #[dyn_future]
 pub async fn serve(gateway: Arc<Gateway>, listener: Arc<TcpListener>, closing: CancellationToken) {
     let slots = Arc::new(Semaphore::new(gateway.config.max_connections as usize));
@@ -69,6 +70,9 @@ async fn connection(
         gateway.clone().handle(client, request.map(Body::new)).map(Ok::<_, Infallible>)
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
+
+    // hyper would write header names in lower case. Relayed headers keep their spelling instead, and the gateway's own are
+    // written like `Content-Type`.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE).preserve_header_case(true);
     builder.http1().title_case_headers(true);
     builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE);

@@ -281,8 +281,9 @@ impl Proxies {
                 if served.verdict.as_ref() != Some(&verdict)
                     && session.outbox.try_send(ToProxy::Verdict(verdict.clone())).is_ok()
                 {
-                    // `progress` is the newest time that the database is known to have in `atone.progress`. No request waits for
-                    // a change of that alone, so it does not count as a change.
+                    // Proxies regularly write a time into the table `atone.progress`, so an older time there reveals a restore
+                    // from a backup. `progress` is the newest one known. No request waits for it, so a verdict that differs only
+                    // in that does not count as changed.
                     let previous =
                         served.verdict.take().map(|old| Verdict { progress: verdict.progress, ..old });
                     changed |= previous.as_ref() != Some(&verdict);
@@ -403,7 +404,8 @@ impl Proxies {
         kind: TaskKind,
         preference: Preference,
     ) -> Option<SessionId> {
-        // No outcome counts until the primary is decided and logged, and any check for a restore has ended. So no task is sent.
+        // No task is sent while its outcome would not count. That is so until the primary is decided and logged, and while the
+        // leader checks whether the database was restored from a backup (`progress`).
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
         }

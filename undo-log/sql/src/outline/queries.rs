@@ -103,7 +103,8 @@ impl<'a> BlockReader<'a> {
     /// Reads a statement that is neither a query nor a write.
     fn command(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
         if tokens.is(0, "SHOW") {
-            // The keywords of SHOW begin no query, as TABLE in SHOW CREATE TABLE. Only its WHERE clause may have a subquery.
+            // Only the WHERE clause of a SHOW may have a subquery. The words before it are skipped, so that the TABLE in `SHOW
+            // CREATE TABLE` is not taken for the start of a query.
             self.expression(tokens.skip(tokens.find("WHERE").unwrap_or(tokens.len())))
         } else if tokens.is_phrase(0, "SET STATEMENT") && !tokens.is_punct(2, b'=') {
             // The accepted forms of MariaDB's `SET STATEMENT … FOR` were removed when the text was split into statements. With

@@ -90,7 +90,9 @@ pub(crate) async fn run_commit(
     committed.check_connection()
 }
 
-/// Fails if a branch without changes may have written rows after all, because its plans had outdated table definitions.
+/// Fails if a branch without changes may have written rows after all. Its statements were captured by the cached definitions of
+/// their tables, and DDL may have changed those, for example by adding a trigger. Phase one would check that, but an empty branch
+/// skips phase one.
 pub(crate) async fn check_empty(
     link: &mut Link,
     tx: &Transaction,
@@ -164,7 +166,8 @@ pub(crate) async fn commit_branch(
     commit: &str,
 ) -> Result<Committed, End> {
     let Some(xid) = binding.xid() else { return Err(End::Done) };
-    // The name of the XA transaction holds the branch's id.
+
+    // An XA transaction was named when it began, and its name holds a branch id. The branch must register under that same id.
     branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
 
     // The statement is past its waits for row locks. So the deadlock monitor need not watch it, and must no longer interrupt it.
@@ -176,7 +179,8 @@ pub(crate) async fn commit_branch(
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
 
-    // The client's statement may do more than commit: by AND CHAIN, or under the session's `completion_type`.
+    // The client's statement may do more than commit: by AND CHAIN, or under the session's `completion_type`. Only if it does not
+    // can an XA branch leave it out, and end with XA PREPARE alone.
     let only_commits =
         commit == COMMIT || (settings.commits_plainly && commit.eq_ignore_ascii_case("COMMIT"));
 
@@ -198,7 +202,8 @@ pub(crate) async fn commit_branch(
     let mut phase_one = PhaseOne {
         activity: binding.activity(),
         write_log: &binding.write_log,
-        // Whether the xid came only with a trace context, and not with a tag of its own.
+        // Whether the xid came only with the application's distributed-tracing context, and not with a tag of its own. If its
+        // transaction has committed already, the writes then count as local ones.
         inherited: binding.inherited,
         local: &mut local,
         backend: &resource.backend,

@@ -51,7 +51,8 @@ pub(crate) async fn refuse_indirect_reads(
 }
 
 /// Locks the rows that a statement will change, if it could otherwise miss a row of a prepared branch of its own global
-/// transaction. It serves the statements of an XA branch that run without images (`super::uncaptured`).
+/// transaction. It serves the statements of an XA branch that run without images (`super::uncaptured`). A captured write needs no
+/// such step, because its image query is a locking read already.
 pub(crate) async fn lock_ahead(
     link: &mut Link,
     tx: &mut Transaction,
@@ -71,6 +72,8 @@ pub(crate) async fn lock_ahead(
     if !plan.says(b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
         return Ok(());
     }
+
+    // At READ COMMITTED, `refuse_indirect_reads` has already refused a statement that cannot be analysed as a write.
     let (Ok(write), Ok(sql)) = (plan.write(), plan.sql()) else { return Ok(()) };
     let needed = may_skip_own_rows(link, write, settings).await;
     if !needed.map_err(|error| WriteError::Refused(ClientError::backend(&error)))? {

@@ -16,8 +16,9 @@ use atone_sql::mysql::sql::identifier;
 const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation', \
     'innodb_snapshot_isolation')";
 
-/// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is. `has_local_writes` says
-/// that it has written outside the global transaction.
+/// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is, and this still returns
+/// `Ok`. Its writes are then captured as usual, and `super::uncaptured` refuses any that cannot be. `has_local_writes` says that
+/// it has written outside the global transaction.
 pub(crate) async fn start_xa(
     link: &mut Link,
     tx: &mut Transaction,
@@ -68,8 +69,8 @@ pub(crate) async fn start_xa(
         }
     }
     link.server.xa_started(OpenXa { xid, branch, name });
-    // The proxy may take a transaction's first statement back with ROLLBACK, as it does for SKIP LOCKED. That must not happen in
-    // an XA transaction, so the proxy forgets how this transaction began.
+    // The proxy may take a transaction's first statement back, as it does for SKIP LOCKED, by sending ROLLBACK and the client's
+    // BEGIN again. The server rejects those in an XA transaction. Forgetting how this transaction began rules that out.
     link.transaction_start.forget();
     let results = link.server.query_pipelined(&statements).await.map_err(End::Broken)?;
     let started = own_results(link, tx, results).await;

@@ -2,8 +2,8 @@
 //!
 //! The *key query* has the read's tables, condition and locking clause, but selects the primary keys (`super::locking_reads`).
 //!
-//! A read of one table may need no key query. The proxy then adds the key columns to the client's own read, and holds the reply
-//! back (`crate::link::added_columns`).
+//! A read that names one row of one table by its key may need no key query. The proxy then adds the key columns to the client's
+//! own read, and holds the reply back (`crate::link::added_columns`).
 //!
 //! A `Read` is one run of a locking read, with its plan and values. The result is `LockedRows`: the key of each locked row, and
 //! in `whole` the tables whose rows are too many or cannot be identified. The caller checks those tables as a whole for global
@@ -241,7 +241,9 @@ async fn query_keys(
     Ok(keys)
 }
 
-/// Like [`query_keys`], with the parameters of the client's command.
+/// Like [`query_keys`], as a prepared statement with the parameters of the client's command. That is needed where the server may
+/// compare a parameter in another way than its literal. It fails if the client has sent one of them as *long data*, by
+/// COM_STMT_SEND_LONG_DATA, which only the client's own statement has got.
 async fn query_prepared_keys(
     link: &mut Link,
     read: &Read<'_>,

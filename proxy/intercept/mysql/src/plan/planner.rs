@@ -163,7 +163,9 @@ impl<'a, C: Catalog> Planner<'a, C> {
     }
 
     /// The entry of a table that a write changes. Outside a global transaction it is a reduced copy with only the key columns,
-    /// because the write needs a lock check and no undo.
+    /// because the write needs a lock check and no undo. The copy keeps what decides which rows and keys the write reaches:
+    /// triggers and foreign keys. It drops what only an undo needs, and so also whatever would refuse the table for a global
+    /// write.
     pub(super) async fn written_entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
         let entry = self.entry(name).await?;
         Ok(match &entry.table {

@@ -120,8 +120,11 @@ impl<'a> Expected<'a> {
     /// The keys of the rows that the statement's condition matches now. `None` if they cannot be read.
     ///
     /// Usually both versions of the rows are read. The statement would wait for the row lock of an uncommitted change, and either
-    /// version may be the one that lasts. With `names_rows`, the condition gives a unique key, and the `Latest` version is
-    /// enough. The statement reserves that key itself, and a branch that takes the value away from a row locks the same key.
+    /// version may be the one that lasts.
+    ///
+    /// With `names_rows`, the condition gives a unique key, as in `WHERE email = 'a'`, and the `Latest` version is enough.
+    /// Suppose that only the committed version of a row has that value. The branch that is changing it will take the global lock
+    /// on `'a'`, which the statement reserves anyway.
     pub(crate) async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
         let mut locks = Locks::default();
         let Reservation { tables, rows, query_names, .. } = self.reservation;
@@ -240,7 +243,8 @@ impl<'a> Expected<'a> {
         versions: &[Visibility],
     ) -> Result<Option<Vec<TextRow>>, End> {
         // Times in the query or in a key depend on the session's time zone. Asking for that zone costs a round trip, so the query
-        // runs in UTC unless one of the tables has undecided rows.
+        // runs in UTC unless one of the tables has undecided rows. It may then find the wrong keys, but without undecided rows
+        // there is no global lock to wait for.
         let tables = &self.reservation.tables;
         let mut columns = tables.iter().flat_map(|(_, keys)| &keys.columns);
         let has_times = mysql_images::reads_local_time(query)

@@ -188,7 +188,8 @@ impl Session {
                 return self.fail_checked(reading.failure(&error), autocommit).await;
             }
 
-            // `await_sources` has noted the rows for the later check of a write. This read is checked below instead.
+            // `await_sources` also serves writes. For those it leaves the rows that they read in `tx.sources`, to be checked
+            // after the run. This read has its own check below, so that note is dropped.
             self.tx.sources = None;
             if std::mem::take(&mut read.is_first_statement) {
                 // Its snapshot comes after the wait.
@@ -362,6 +363,9 @@ impl Session {
                 // proxy records writes only if the database has local writes checked.
                 let has_unknown_writes =
                     self.may_have_written && !link.resource.checks_writes && !tx.binding.is_bound();
+
+                // With `may_restart`, an unclear snapshot is replaced by a new one, below, instead of being searched for undo
+                // records. Only the first half of the budget of runs may go to that (`may_avoid_waits`).
                 let images = ImageRead {
                     reading: &read.reading,
                     statement,

@@ -43,7 +43,8 @@ const IS_PLAIN: &str = concat!(
 /// Fails unless the name `$1` resolves to a plain table with the predicted OID `$2`. It also fails if `atone.lock_wait` is set,
 /// unless `$3` says that the proxy expects that.
 ///
-/// It fails by a cast of a text to an integer. The error makes the server skip the write that is queued behind it.
+/// It fails by a cast of a text to an integer. That text contains the OID that was found, so it is no constant, whose cast would
+/// fail even where the ELSE is not taken. The error makes the server skip the write that is queued behind it.
 const CONFIRMED: &str = concat!(
     "SELECT CASE WHEN ",
     plain!(),
@@ -132,8 +133,8 @@ pub(crate) fn predict_plain(
     name: &str,
     execution: &Execution,
 ) -> Option<bool> {
-    // The proxy may have *withheld* the client's Bind from the server (`super::planning`). The Bind of the rewritten write then
-    // answers in its place, which a second run of the write could not do.
+    // The proxy may have *withheld* the client's Bind from the server (`super::planning`). The client then gets the BindComplete
+    // of the rewritten write in its place. A write that runs twice cannot give that one reply, so there is no prediction.
     if link.portals.is_withheld(&execution.bind.portal) {
         return None;
     }

@@ -21,7 +21,8 @@ pub(crate) enum Expected {
     DescribePortal,
     /// Rows, then CommandComplete, EmptyQueryResponse or PortalSuspended.
     Execute,
-    /// For the proxy's empty Query: EmptyQueryResponse and ReadyForQuery.
+    /// EmptyQueryResponse and ReadyForQuery, for the empty Query of `Pipeline::query_nothing`. That Query makes the following
+    /// Sync end the batch as it would without the proxy's own messages.
     Nothing,
     /// ReadyForQuery.
     Sync,
@@ -66,8 +67,9 @@ pub(crate) enum ReplyAction {
     Commits,
     /// Forward a RowDescription, but not NoData.
     DropNoData,
-    /// Like `DropNoData`, but the RowDescription is forwarded only once the statement has produced a result. In a simple Query,
-    /// the server runs all but plain reads before it describes their rows, so their errors come without one.
+    /// Like `DropNoData`, but the RowDescription is forwarded only once the statement has produced a result. That imitates a
+    /// simple Query, in which the server describes the rows of a write only after it has run. A write that fails there gives an
+    /// error without a RowDescription.
     Withhold,
     /// Forward the RowDescription of a rewritten statement without the extra columns, or NoData for a write that has no others.
     DescribeRewritten {
@@ -83,8 +85,8 @@ pub(crate) enum ReplyAction {
     Keep,
     /// Keep only this many of the last values of its rows. The others are the client's own, and may be large.
     KeepLast(usize),
-    /// Keep its rows. The first value is `atone.isolation`. If that is valid and is not `read_committed`, a later `Hold` acts as
-    /// `Pass`.
+    /// Keep the row of the query that the proxy queues before a read. Its first value is the session's `atone.isolation`. If that
+    /// is a valid level other than `read_committed`, the read needs no check, so the `Hold` behind it acts as `Pass`.
     Gate,
     /// Make it the buffered reply, which the client gets only once the read is checked.
     Hold,

@@ -15,6 +15,9 @@
 //! reserved keys there, and other transactions that request those fence keys wait for it. DDL is *additive* if older undo records
 //! still apply after it, as with a new column. Such DDL requests its keys as shared, and does not wait for global locks.
 //!
+//! DDL uses two reservations for that. The first is granted at once, and keeps the tables closed while it lasts. With the second
+//! it waits for the present users of those tables. So DDL that is granted may still be waiting for a transaction.
+//!
 //! A closed table is not locked yet. To *raise a fence* is to take a shared global lock on the fence key, which keeps other
 //! transactions from locking rows there. A *migration* is a PostgreSQL transaction with several DDL statements, which keeps the
 //! fences of the earlier ones. A *parent* is a row that a foreign key of the statement's rows refers to.
@@ -457,7 +460,8 @@ impl Reservations {
         users
     }
 
-    /// Whether the DDL in a fence key's queue needs this reservation's transaction to finish.
+    /// Whether DDL that has closed a fence key's table waits for this reservation's transaction to finish. That transaction must
+    /// then pass the DDL, or each would wait for the other.
     fn is_awaited_by_ddl(&self, own: &Reservation, queue: &Queue, held: Held<'_>) -> bool {
         if own.xid.is_none() {
             return false;

@@ -1,6 +1,8 @@
 //! What a statement means for the *binding* of its local transaction, which is its link to an xid.
 //!
-//! The session needs the role to decide when a tag joins a global transaction, and when that binding ends.
+//! The session needs the role to decide when a tag joins a global transaction, and when that binding ends. A tagged `Write` or
+//! `Other` enters the global transaction, which then captures or refuses it. A tagged `Read` enters only if it locks or may
+//! write, and otherwise just reads as that xid. So `Write` is the cautious answer for a text that is not understood.
 
 use super::{
     facts::Facts,
