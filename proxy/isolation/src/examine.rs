@@ -486,8 +486,9 @@ impl<'a> Part<'a> {
     fn rows_met(&self, constants: &dyn Constants, changes: Changes, suspects: &[Suspect]) -> Vec<MetRow> {
         let condition = self.condition(constants);
 
-        // A row's lock key needs the definition of this very table. A table that inherits from the statement's has a key of its
-        // own. Without the definition, one key of the branch stands for all its rows.
+        // A row's lock key needs the definition of this very table. A PostgreSQL table that inherits from the statement's table
+        // gets a part with its own name, but with the conditions and definition of its parent. That definition does not give its
+        // key, hence the comparison of the names. Without the definition, one key of the branch stands for all its rows.
         let table = self.conditions.filter(|rows| rows.entry.name == self.table).and_then(Restricted::table);
         let mut rows = Vec::new();
         for suspect in suspects {

@@ -1,5 +1,6 @@
 //! The only place that spawns tasks, apart from those of one gRPC call (the log writer is a thread). To *drain* is to stop all
-//! tasks when the node shuts down. Every task has a name, and ends before `Drain::drain` returns.
+//! tasks when the node shuts down. Every task has a name. `Drain::drain` waits until all have ended, but for at most twice the
+//! `GRACE_PERIOD`.
 
 use atone_protocol::WhenWoken;
 use futures_util::future::BoxFuture;
@@ -77,6 +78,8 @@ impl Spawner {
     /// Completes when the drain begins.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut stop = self.stop.clone();
+        // A `select!` polls all its arms whenever one of them wakes the task. `WhenWoken` spares a busy task those polls of this
+        // future, which is ready only once.
         WhenWoken::new(async move {
             // An error means that the drain itself is gone: stop as well.
             let _ = stop.wait_for(|stop| *stop).await;

@@ -40,7 +40,8 @@ impl MySql {
     /// stops after a second. The result has the rows of all runs together.
     ///
     /// The query runs with the service account's rights. So it must not contain a client's own text, only SQL that
-    /// `atone_undo_log` has generated from that text. The client must also be allowed to run it.
+    /// `atone_undo_log` has generated from that text. The caller must also have checked that the client's own account may run the
+    /// query.
     #[dyn_future]
     pub async fn read_expected(
         &self,
@@ -59,6 +60,9 @@ impl MySql {
                 1,
             ),
         };
+
+        // SET TRANSACTION applies only to the next transaction, and the COMMIT ends that. `AND NO CHAIN NO RELEASE` overrides the
+        // server's `completion_type`, under which a COMMIT might begin another one or close the connection.
         let run = |visibility: &Visibility| {
             format!(
                 "SET TRANSACTION ISOLATION LEVEL {}, READ ONLY; {query}; COMMIT AND NO CHAIN NO RELEASE",

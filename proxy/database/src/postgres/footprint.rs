@@ -45,6 +45,10 @@ const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM ro
 /// The objects for `Follow::Writes`: tables, routine bodies, foreign keys, and the targets of triggers, cascades, inheritance,
 /// views, rules, defaults and SQL-standard bodies. The subquery `way` has those targets as pairs: a statement that reaches the
 /// object `here` also gets the name of the object `there`.
+///
+/// A routine's `proconfig` has its SET clauses, whose `search_path` may name further schemas. The actions `c`, `n` and `d` of a
+/// foreign key are CASCADE, SET NULL and SET DEFAULT, all of which write the child table. In `pg_depend`, the dependent object is
+/// a view's or table's rule (`w`), a default (`e`) or a routine, and the first two stand for their relation.
 const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
     UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(body, ' ', proconfig) FROM routine WHERE oid >= 16384 \
     UNION ALL SELECT c.space, c.name, NULL, p.locked, '' FROM pg_constraint k JOIN rel c ON c.oid = k.conrelid \
@@ -94,7 +98,8 @@ pub(super) struct CatalogObject {
     name: WordSet,
     /// The lock name of the table that is written if the object is reached.
     written: Option<String>,
-    /// The lock name of a table that its foreign key references.
+    /// The lock name of a table that its foreign key references. A write may make a row refer to a parent there, so it must not
+    /// rely on a parent that an undo could remove.
     referred: Option<String>,
     /// The words that are reached through it, such as those of its body.
     leads_to: WordSet,
@@ -132,9 +137,9 @@ impl Postgres {
         };
         let (seen_words, tables) = follow(&self.objects(query).await?, text, path);
 
-        // Dynamic SQL may name any table. For `Follow::Writes`, any EXECUTE counts as that. Otherwise it counts only if the text
-        // may also be built, with `format` or `||`.
-        // An EXECUTE of one plain string has its names among `seen_words` already, since strings are searched too.
+        // Dynamic SQL may name any table. For `Follow::Writes`, any EXECUTE counts as that, since a routine may run a text from
+        // its arguments or from a table. For DDL it counts only if the text may also be built, with `format` or `||`. An EXECUTE
+        // of one plain string has its names among `seen_words` already, since strings are searched too.
         let may_build_sql = seen_words.contains("format") || text.contains("||");
         let has_dynamic_sql = (how == Follow::Writes || may_build_sql) && seen_words.contains("execute");
         Ok(if has_dynamic_sql { Reach::Everything } else { Reach::Tables(tables) })

@@ -78,7 +78,8 @@ impl Neighborhoods {
 }
 
 /// Whether a write to the table has no side effects. A `self_contained` table has no triggers, cascades or user functions. The
-/// proxy's own tables and the system catalogs never count as plain.
+/// proxy's own tables and the system catalogs never count as plain, which only denies writes to them the shortcuts for plain
+/// tables.
 fn is_plain(entry: &Entry) -> bool {
     let is_internal = ["atone.", "pg_catalog."].iter().any(|schema| entry.name.starts_with(schema));
     entry.as_postgres().self_contained && !is_internal
@@ -127,8 +128,12 @@ impl Postgres {
     }
 
     /// Whether every relation of this name, in any schema, is a table with a unique key among `columns`, which are in lower case.
-    /// A statement that equates those columns with values then names one row, so the server can reuse one plan for it. This
-    /// answer is not cached here.
+    /// A statement that equates those columns with values then names one row, so its best plan does not depend on those values.
+    /// The proxy may then run a copy of it that stays prepared, which saves planning it for each tag. This answer is not cached
+    /// here.
+    ///
+    /// The query returns one empty row for yes, and none for no. It accepts only ordinary tables without children, with a valid
+    /// unique index that is not partial, and whose columns (`indkey`) are all among `$2`.
     #[dyn_future]
     pub async fn has_key_among(&self, name: &str, columns: &[String]) -> Result<bool, BackendError> {
         const QUERY: &str = "SELECT FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \

@@ -12,8 +12,10 @@ use tokio_postgres::{Error, Row};
 
 /// One row for each column of the table with the OID `$1`.
 ///
-/// Types without binary send and receive functions cannot be captured. Nor can tsquery, which rejects its own
-/// empty value, or arrays and domains of such types.
+/// Types without binary send and receive functions cannot be captured. Nor can tsquery, which rejects its own empty value, or
+/// arrays and domains of such types. `e` is the element type of an array, or the base type of a domain.
+///
+/// `pg_get_expr` turns a stored default into SQL. It gets 0 for the table, because a default cannot refer to a column.
 pub(super) const QUERY: &str = "SELECT a.attname AS name, a.atttypid AS type_oid, a.attgenerated <> '' AS is_generated, \
     a.attidentity = 'a' AS is_always_identity, a.attnotnull AS is_not_null, \
     n.nspname AS type_schema, t.typname AS type_name, t.typsend::oid = 0 OR t.typreceive::oid = 0 \
@@ -74,7 +76,8 @@ pub(super) struct TableColumns {
 }
 
 impl TableColumns {
-    /// Converts the rows of `QUERY`. The error says why a table with these columns cannot be captured.
+    /// Converts the rows of `QUERY`. The error says why a table with these columns cannot be captured. `types` says where the
+    /// values of each type contain arrays (their `nesting`), which a row image must normalize.
     pub(super) fn of(in_catalog: Vec<CatalogColumn>, types: &Types) -> Result<Self, String> {
         let mut columns = Self::default();
         for column in in_catalog {

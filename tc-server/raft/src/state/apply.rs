@@ -49,8 +49,9 @@ impl State {
         let mut effects = Effects::default();
         let only_finishes_branches = matches!(entry, Entry::Done { .. });
 
-        // A transaction is *in doubt* if it was undecided when the cluster was rebuilt from one node's log. Its decision may
-        // have been lost, so only an operator's `Decide` may end it. The first two arms ensure that.
+        // A transaction is *in doubt* if it was undecided when the cluster was rebuilt from one node's log. Its decision may have
+        // been lost, so only an operator's `Decide` may end it. The first two arms ensure that. The second accepts a
+        // `RollbackOnly` without effect, because the mark would keep the operator from committing.
         let reply = match entry {
             Entry::Commit { xid, .. }
             | Entry::CommitBy { xid, .. }
@@ -320,8 +321,9 @@ impl State {
         tx.undo_order = Default::default();
         tx.record_event(self.clock, EventKind::Finished, None, "");
 
-        // Retain it for `KEEP_MS`, and until its xid is `HORIZON_MS` old, which is too old for a late Register to revive it.
-        // `early_expiry` shortens that for commits of only Seata's branches, if very many transactions are retained.
+        // Retain it for `KEEP_MS`, and until its xid is `HORIZON_MS` old, by when none of its branches can still be running and
+        // ask for its outcome. `early_expiry` shortens that for commits of only Seata's branches, if very many transactions are
+        // retained.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));
         let expiry = tx.early_expiry(self.expiries.len(), self.clock).unwrap_or(forget_at);

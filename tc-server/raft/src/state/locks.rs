@@ -1,11 +1,14 @@
-//! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not replicated.
+//! The global lock table. A key is held exclusively by one transaction or shared by several. The requests that wait for a lock
+//! are not here: only the leader knows them, and they are not replicated.
 //!
 //! An *existence lock* protects a value that foreign keys reference. A branch holds it exclusively if it has made that value
-//! appear or disappear. A *fence* is a key that covers a whole table or database (see `fences`).
+//! appear or disappear. A *fence* is a key that covers a whole table or database (see `fences`). It only keeps others from
+//! registering branches there, and stands for no changed row. So the searches for held keys ignore fences, and proxies are not
+//! told of them.
 //!
 //! Locks belong to transactions, and not to branches. The keys of a resource are sorted by table, index and value, so those of
-//! one table are a range. A *resource* is a database, by its configured name. `dyn Identity` lets that map be searched with any
-//! form of a key.
+//! one table are a range. A *resource* is a database, by its configured name. A search of those keys takes a `dyn Identity`,
+//! which may be the state's own `Key`, the protocol's `LockKey`, or a tuple of table, index and value.
 
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::feed::Outcome;

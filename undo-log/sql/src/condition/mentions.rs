@@ -20,8 +20,9 @@ pub enum Mentions {
     Names {
         /// Every name that may be a column of the table. Keywords and the columns of other tables are among them.
         possible: BTreeSet<String>,
-        /// The names that follow the table's name or alias, as in `t.c`. On PostgreSQL, such a name may call a function of the
-        /// whole row if it is no stored column, and the table's name alone is recorded here too.
+        /// The names that follow the table's name or alias, as in `t.c`. On PostgreSQL, `t.f` may also be the call `f(t)`, and
+        /// `t` alone is the whole row. So a lone `t` is recorded here too. If any of these names is no stored column, the
+        /// statement may depend on all columns.
         qualified: BTreeSet<String>,
     },
 }

@@ -4,12 +4,14 @@
 //! It misses hidden calls (views, operators, casts, defaults) and user functions named like a built-in. In a global transaction,
 //! a read with such a call is refused if it turns out to have written. Outside one, `super::side_effects` finds such calls by the
 //! names in the catalog.
+//!
+//! A list of words, as in `follows(at, "AS WITH")`, means any one of them.
 
 use crate::token::{Cursor, Kind};
 use std::{collections::HashSet, sync::LazyLock};
 
-/// A built-in function whose name contains one of these must not run twice, because it has an effect or gives another result each
-/// time.
+/// A built-in function whose name contains one of these must not run twice, because it has an effect or gives random results. The
+/// list does not have every function whose result varies: `clock_timestamp`, for example, may run twice.
 const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
 
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());
@@ -60,8 +62,8 @@ pub(super) fn is_unknown_call(tokens: Cursor<'_>, at: usize) -> bool {
     !(tokens.follows(at, "AS WITH RECURSIVE") || passes_for_builtin(&name) || follows_query)
 }
 
-/// Whether the tokens can be evaluated a second time. False if they call a function with effects or varying results, or have
-/// WHERE CURRENT OF.
+/// Whether the tokens can be evaluated a second time, by the query that finds a statement's rows in advance (`super::unlocked`).
+/// False if they call a function that is unknown or `VOLATILE`, or have WHERE CURRENT OF.
 pub fn may_run_twice(tokens: Cursor<'_>) -> bool {
     let is_volatile = |name: String| VOLATILE.iter().any(|part| name.contains(part));
     !tokens.indexes().any(|at| {

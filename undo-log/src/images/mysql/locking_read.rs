@@ -55,6 +55,9 @@ pub fn widths_of_keys(table: &Table) -> usize {
 
 /// The text that adds the image of each row to the select list of a read of this one table. It goes before FROM, and adds
 /// [`widths_of_keys`] columns.
+///
+/// It takes the place of the two queries for a read that names one row by its key. The client's own read then also returns what
+/// the proxy needs, which removes those columns from the reply.
 pub fn added_columns(table: &Table) -> String {
     let mut columns = String::new();
     // Short aliases keep the column definitions small, and ORDER BY from taking them for the table's columns.
@@ -192,8 +195,9 @@ impl LockingRead<'_> {
         Some(text)
     }
 
-    /// The read's SQL from the offset `start` on, with these conditions as its WHERE. The `edits` are in its FROM.
-    /// `clauses` stand between the WHERE and the locking clause.
+    /// The read's SQL from the offset `start` on, with these conditions as its WHERE. The `edits` are in its FROM. `clauses`
+    /// stand between the WHERE and the locking clause. Each clause begins on a new line, so that a `--` comment at the end of a
+    /// copied part cannot swallow it.
     fn text(&self, start: usize, mut edits: Vec<Edit>, conditions: &[String], clauses: &[String]) -> String {
         edits.sort_by_key(|edit| edit.range.start);
         // `FOR UPDATE OF t, t` names a table twice, which gives the same edit twice.

@@ -151,13 +151,13 @@ fn text_of_wanted_row(table: &Table) -> String {
     format!("ROW({})::pg_catalog.text COLLATE pg_catalog.\"C\"", names.join(", "))
 }
 
-/// The expression for the text form of a row of `t`.
+/// The expression for the text form of a row of `t`. The collation `C` makes such texts compare and sort by their bytes.
 fn text_of_row(table: &Table) -> String {
     let names = Vec::from_iter(table.columns.iter().map(|column| format!("t.{}", quote(&column.name))));
     format!("ROW({})::pg_catalog.text COLLATE pg_catalog.\"C\"", names.join(", "))
 }
 
-/// The name of a column's type, for a cast.
+/// The name of a column's type, for a cast. The other kinds of column are MySQL's, and do not occur here.
 fn kind(table: &Table, column: usize) -> &str {
     match &table.columns[column].kind {
         ColumnKind::Postgres(kind) => kind,

@@ -111,8 +111,10 @@ pub fn rows_at(table: &Table) -> String {
 /// Computes the net changes. `made` are the row versions that the transaction has created, `before` the old rows at their keys,
 /// and `taken` the row versions that it has deleted.
 ///
-/// An undo takes the result in reverse order, so it re-inserts first and deletes last. The exception is a row that has replaced
-/// another at the same key, which is deleted before that one is re-inserted.
+/// An undo takes the result in reverse order, so it re-inserts first and deletes last. An updated row may refer to another row of
+/// the table by a foreign key. In this order its old parent is back before the update is undone, and its new parent is deleted
+/// only afterwards. The exception is a row that has replaced another at the same key, which is deleted before that one is
+/// re-inserted.
 pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<Captured>) -> Vec<Net> {
     if table.is_keyless() {
         return made.iter().cloned().map(Net::New).chain(taken.into_iter().map(Net::Gone)).collect();

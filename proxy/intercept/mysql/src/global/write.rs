@@ -46,8 +46,9 @@ pub(crate) async fn write_in_global(
     let write = &plan.write;
     let reads_other_tables = write.has_query || write.join.is_some() || write.rows.query.is_some();
     if !reads_other_tables {
-        // A transaction may pass queued DDL only on the tables that it uses already. Unless the proxy is told which those are,
-        // it assumes that the statement has used any.
+        // The proxy makes statements wait behind queued DDL on their tables. But that DDL may be waiting for this transaction's
+        // metadata lock, so the transaction's later statements skip the wait on tables that it may have used. Record that this
+        // statement uses only one. Otherwise it would count as having used any table.
         tx.used.uses_only(Some(&plan.entry));
     }
 

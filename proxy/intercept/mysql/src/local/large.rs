@@ -3,8 +3,9 @@
 //! The session looks for a tag before it comes here. For that it buffers a large text even with `local_writes = "pass"`, because
 //! the tag may be at the very end.
 //!
-//! Two sizes matter here. `MAX_PAYLOAD` is one frame, 16 MiB. Above `STATEMENT_LIMIT`, no statement is analysed. A *fence* keeps
-//! global transactions out of tables while a statement runs that cannot be checked before it commits (`super::fenced`).
+//! A command is *large* from 1 MiB on. Two further sizes matter here. `MAX_PAYLOAD` is one frame, 16 MiB. Above
+//! `STATEMENT_LIMIT`, 64 MiB, no statement is analysed. A *fence* keeps global transactions out of tables while a statement runs
+//! that cannot be checked before it commits (`super::fenced`).
 
 use super::{
     commit::finish_relayed,
@@ -110,8 +111,9 @@ pub(crate) async fn run_large_checked(
     tx: &mut Transaction,
     length: usize,
 ) -> Result<(), End> {
-    // Under LOCK TABLES, a statement is usually checked before it runs. That would have to buffer this one in order to refuse it,
-    // so the proxy treats the table locks as released.
+    // Under LOCK TABLES, a statement is usually checked before it runs. To refuse this one then, the proxy would have to buffer
+    // it. So it forgets the table locks, and checks the write before its commit, as in any other session. In autocommit, the
+    // proxy's BEGIN really releases those locks.
     link.state.tables_unlocked();
     if !link.state.autocommits() {
         tx.writes.add(vec![WriteEntry::anything(Reach::Everything)]);
@@ -133,9 +135,12 @@ pub(crate) async fn relay_large(link: &mut Link, length: usize) -> Result<(), En
     link.client.fill_to(beginning).await?;
     let payload = &link.client.arrived()[HEADER..beginning];
     if payload[0] == command::STMT_SEND_LONG_DATA {
+        // This is a parameter's value, which is sent ahead of its execution. The proxy keeps no copy of so large a value, and
+        // only notes that it was sent.
         link.statements.too_long(payload);
     } else {
-        // For a large COM_STMT_PREPARE, only the server knows the statement id.
+        // Record the command's effect on the session's prepared statements. For a large COM_STMT_PREPARE, only the server knows
+        // the statement id. The proxy has not read the command, so it also forgets what that may change, such as the settings.
         link.statements.note(payload);
         link.uninspected_command_sent();
     }

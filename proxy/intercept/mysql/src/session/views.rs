@@ -22,7 +22,8 @@ use atone_sql::{
 
 /// Reads the collation that the session gives to its strings.
 const COLLATION: &str = "SELECT CAST(@@collation_connection AS BINARY) LIMIT 1";
-/// The words that make a query mean something else in a view than in a derived table.
+/// The words with which a query may mean something else in a view than in a derived table. For example, the server may ignore the
+/// ORDER BY of a derived table, and `CURRENT_USER` in a view may be the account that has defined it.
 const VIEW_WORDS: &str = "ORDER WITH CURRENT_USER CURRENT_ROLE";
 /// The functions and keywords that may precede a parenthesis, and that create no new string. Their result thus does not depend on
 /// the collation under which a view was defined.
@@ -49,7 +50,9 @@ pub(super) async fn expand_views(
         let Some(rows) = RowsRead::of(link, &settings, &read).await? else { continue };
 
         // A view reads the base table even if the session has a temporary table of the same name. The expanded read would read
-        // the temporary one, so it is given up then.
+        // the temporary one, so it is given up then. SHOW CREATE TABLE tells whether a name means a temporary table. The
+        // expansion is also given up if there is no known table to ask about. That is always correct, since the read then waits
+        // for the decision.
         let tables = rows.rows.restricted().filter_map(Restricted::table);
         let shows = Vec::from_iter(tables.map(|table| show_create(&table.schema, &table.name)));
         let is_shadowed = shows.is_empty() || link.server.query(&shows).await?.iter().any(is_temporary);
@@ -95,7 +98,8 @@ async fn query_of_view(
     let [shown, collation] = &results[..] else { return Ok(None) };
 
     // Cut the query out of `CREATE … VIEW name AS query`. That fails on purpose for a view with a list of column names, which
-    // would follow the name. A text with a backslash is left out, because the escapes in a string depend on `sql_mode`.
+    // would follow the name. A text with a backslash is left out, because the escapes in a string depend on `sql_mode`. So is one
+    // that is not ASCII, which the session's character sets could change on its way from the server and back.
     let definition = shown.text(1).filter(|text| text.is_ascii() && !text.contains('\\')).unwrap_or_default();
     let query = definition.split_once(" VIEW ").and_then(|(_, rest)| {
         let rest = rest.strip_prefix(&format!("{}.", identifier(schema))).unwrap_or(rest);

@@ -30,7 +30,8 @@ pub(crate) fn withhold_bind(
     let is_captured = match statement.class() {
         Class::Write(_) | Class::Locking(Some(_)) if txn.binding.is_bound() => true,
         // The Bind of a local write is withheld only once the session has looked its table up. Until then, the write may have to
-        // be taken back and run again.
+        // be taken back and run again. That needs the client's Bind to be answered already, since the rewritten statement's Bind
+        // cannot answer it twice.
         Class::Write(_) => {
             // `Some(true)` says that the name is known to be a plain table, whose rows RETURNING can capture.
             txn.checks_local_writes(link) && txn.targets.is_plain(&statement.tables()[0]) == Some(true)
@@ -41,13 +42,15 @@ pub(crate) fn withhold_bind(
         return None;
     }
 
-    // Only the Bind of the unnamed portal is withheld. It is not while the proxy runs a failed batch again from its saved
-    // messages (`replay`), because the bytes that have arrived from the client are then not those that follow this Bind.
+    // Only the Bind of the unnamed portal is withheld, since a later message could use a named one. No Bind is withheld while the
+    // proxy runs a failed batch again from its saved messages (`replay`), because the bytes that have arrived from the client are
+    // then not those that follow this Bind.
     if !bind.portal.is_empty() || link.replay.is_pending() {
         return None;
     }
 
-    // The Execute must have arrived, followed by a Sync, a Bind or a Parse.
+    // The Execute must have arrived, followed by a Sync, a Bind or a Parse. Another message, such as a Describe or a second
+    // Execute, might refer to the client's portal, which the server would not have. Sending the Bind is always correct.
     let execute = NextExecute::at_start_of(link.client.arrived())?;
     // A read with a row limit stays open in a portal of its own.
     let completes = is_write || !execute.has_limit;

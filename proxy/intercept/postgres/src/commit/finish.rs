@@ -66,8 +66,8 @@ pub(crate) async fn finish(
         Some(frame) => pipeline.pass_with(frame, Expected::Execute, commit_action(link)),
         None => {
             // On PostgreSQL 18, a client's `Execute, Query, Sync` may commit nothing (see `probe_commit`). The proxy's own
-            // statements before the Sync would change that outcome. So if the client's last message was a Query, an empty Query
-            // follows them, and the Sync still comes after a Query.
+            // statements before the Sync would make it commit, but the client must get the same outcome as without a proxy. So if
+            // the client's last message was a Query, an empty Query follows them, and the Sync still comes after a Query.
             if link.batch.ends_in_query() {
                 pipeline.query_nothing();
             }
@@ -125,7 +125,8 @@ fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> Commi
     match ran.error {
         // An error up to and including the commit is definite: the server has rolled back.
         Some(FirstError { message: error, .. }) => {
-            // Of the other replies, the client still gets ParameterStatus messages and notifications.
+            // Of the other replies, the client still gets ParameterStatus messages and notifications. The error's `code` is a
+            // number that only MySQL has, and is always 0 here.
             link.reply.keep_async(&reply);
             CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })
         }

@@ -81,6 +81,7 @@ pub(crate) async fn run_commit(
 
 /// Makes all writes known before a COMMIT: fires the deferred triggers, and compares the row counters with the captured rows.
 async fn complete_write_set(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    // The baseline may have been dropped, as by a `ROLLBACK TO`. Take a new one if deferred triggers may still write.
     count_what_is_deferred(link, txn).await;
 
     // A transaction that should only have read gets the *proof* instead, a query that fails if it has written and that goes out
@@ -88,11 +89,15 @@ async fn complete_write_set(link: &mut Link, txn: &mut Transaction) -> Result<()
     if queue_proof(link, txn) {
         return Ok(());
     }
+
+    // The proxy's knowledge of whether the database has deferred triggers may be a second old. A transaction whose row counters
+    // are compared does not rely on that, and always fires them.
     let even_if_catalog_shows_none = true;
     fire_deferred(link, txn, even_if_catalog_shows_none).await;
 
     // If there is nothing to compare, `check_before` leaves the Parse and Bind of the `COMMIT` queued, which saves a round trip.
-    // An XA branch never runs the client's `COMMIT`, so they must be sent now.
+    // They then go out with its Execute. An XA branch runs `PREPARE TRANSACTION` in place of that Execute. So for a transaction
+    // that may become one, `check_counters` sends them now.
     let may_become_xa_branch = !txn.checks_local_writes(link) && link.resource.backend.mode().may_prepare();
     if may_become_xa_branch { check_counters(link, txn).await } else { check_before(link, txn).await }
 }
@@ -108,7 +113,8 @@ async fn commit_unwritten(
     send(link, txn).await?;
     txn.writes.counters.forget();
 
-    // `named` has the local writes that name their rows by key, but cannot return them.
+    // `named` has the keys of the local writes that may not use RETURNING, as under column grants. They are kept for the lock
+    // check of a commit, and there is none here.
     txn.writes.named = Default::default();
     if !link.skips() {
         if link.block.has_failed() {

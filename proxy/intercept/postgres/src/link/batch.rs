@@ -7,8 +7,10 @@
 //! A simple Query normally ends a batch too. From PostgreSQL 18 on, a Query that follows an Execute outside a block leaves the
 //! implicit transaction open.
 //!
-//! If a Sync directly follows such a Query, that server commits nothing and rolls the transaction back. The proxy detects that
-//! rollback, and reports the branch as failed. The client may thus get an error earlier than without the proxy, but never later.
+//! If a Sync directly follows such a Query, that server answers it as if it had committed. The next message may then fail, and
+//! roll the transaction back. When the proxy commits a branch in this way, it sends a harmless message at once to find that out
+//! (`commit::finish`), and reports the branch as failed. The client may thus get the error earlier than without the proxy, but
+//! never later.
 //!
 //! `Batch` is told of each event, by methods named after the event, and answers questions about the state. The message tags here
 //! are `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute), `S` (Sync), `Q` (Query) and `F` (FunctionCall). A *control
@@ -44,7 +46,8 @@ pub(crate) struct Batch {
     /// The server's major version.
     major: u32,
     /// A Query has continued an implicit transaction in this session. PostgreSQL 18 may then fail the next message after a Sync,
-    /// and the client must be the one to see that.
+    /// and that error is for the client. So the proxy no longer puts a query with its own Sync first, which could take that
+    /// error.
     was_continued: bool,
     current: Progress,
 }

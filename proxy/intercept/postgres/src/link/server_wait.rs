@@ -105,6 +105,9 @@ impl Waits {
 /// A query that waits for the advisory lock, and releases it at once. The wait of a check for global locks (`Check`) fails at the
 /// server's `lock_timeout`. The wait for a reservation, and one after which the statement may go on (`Optional`), have limits of
 /// their own, so their query turns that setting off, and restores it afterwards.
+///
+/// The CASE expressions only fix the order of the calls. The first `set_config` never returns NULL, and the unlock returns true.
+/// So the server goes on from that `set_config` to the lock and unlock, and then restores the value `before`.
 fn query(lock: WaitLockId, kind: WaitKind) -> String {
     let lock = lock.for_postgres();
     let wait = format!(

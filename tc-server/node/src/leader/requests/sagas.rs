@@ -57,10 +57,13 @@ impl Leader {
         check_payload(steps.iter().map(|step| step.payload.len()).sum()).map_err(invalid)?;
         steps.iter().try_for_each(|step| self.check_callback(&tenant, step)).map_err(invalid)?;
         headers.check().map_err(invalid)?;
+
+        // The log's *format* is a version number that says which entries all nodes can read. New work needs a minimum format, so
+        // this raises it if necessary. That fails while a node runs another release.
         self.require_working_format().await.map_err(Answer::Unavailable)?;
 
-        // A saga that is already stored may have the digest of its payloads as they were written. A new one gets that of their
-        // canonical form. So `id` gets both digests, and either may match.
+        // A new saga is stored with the digest of its payloads in `canonical` form. One that an earlier release has stored may
+        // have the digest of its payloads as the client wrote them. So `id` gets both digests, and either may match.
         let normalize =
             |step: &Callback| Callback { payload: canonical(&step.payload, 0).into(), ..step.clone() };
         let id = id.map(|id| (id, [digest(&steps), digest(&Vec::from_iter(steps.iter().map(normalize)))]));
@@ -68,6 +71,8 @@ impl Leader {
         let saga = NewSaga { xid, name, timeout_ms, tenant: tenant.clone(), id: stored, steps };
         let entry =
             if headers.is_empty() { Entry::Saga(saga) } else { Entry::SagaWithHeaders(saga, headers) };
+
+        // If the id is taken, the entry succeeds and begins nothing. So the xid is read from the state afterwards.
         match (self.propose(entry).await, id) {
             (Answer::Done, None) => Ok(Some(xid)),
             (Answer::Done, Some((id, digests))) => Ok(self.node.read(|state| {

@@ -22,6 +22,9 @@ use atone_sql::postgres::{Class, may_search};
 
 /// Returns the OID of the statement's table `$2`, and the names of the marked tables with their partitions and ancestors. `$1` is
 /// the hash of the xid. Each row has the OID and one name. Without marks, there is one row whose name is NULL.
+///
+/// `objsubid = 2` selects the advisory locks with two keys. The kinds from -2 to 0 cover every written table, because a table
+/// with a mark for a column also has the one for updates.
 const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog.pg_locks WHERE pid IS NULL \
     AND locktype = 'advisory' AND objsubid = 2 AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) BETWEEN -2 AND 0 \
     AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
@@ -32,7 +35,8 @@ const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog
 
 /// Returns one row for each piece of source code to search: the statement's text `$1`, the code attached to the relations that
 /// the transaction has locked, and the routines whose names occur in any of those. It returns no rows if the transaction has run
-/// no write. OIDs below 16384 belong to built-in objects, which are left out.
+/// no write, which would have taken a `RowExclusiveLock`. OIDs below 16384 belong to built-in objects, which are left out.
+/// `COLLATE "C"` is the collation of the catalog's texts, which the first part of a recursive query must share.
 const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclusiveLock' AS written \
     FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() AND relation >= 16384), \
     sources(source) AS (SELECT $1::pg_catalog.text COLLATE \"C\" \

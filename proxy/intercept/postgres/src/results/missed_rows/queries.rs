@@ -6,7 +6,12 @@ use crate::{
 };
 use atone_proxy_io::wire::postgres::Rows;
 
-/// Whether a query gets a Sync. In a block the client's own may have been sent already. Outside one, a Sync would commit.
+/// Whether the proxy follows its query with a Sync.
+///
+/// It does so in a *block*, a transaction that the client has opened with BEGIN. The client's own Sync may have gone out with its
+/// statement there, so no other might follow the query. Outside a block, a Sync would commit the implicit transaction of the
+/// statements so far. No Sync is sent either if the BEGIN came after such statements, and the client's Sync for them is still to
+/// come (`is_implicit`).
 pub(crate) fn syncs(link: &Link) -> bool {
     link.block.is_explicit() && !link.batch.is_implicit()
 }
