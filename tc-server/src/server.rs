@@ -97,7 +97,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     // Open the ports and check all settings before any task starts.
     config.check_members().map_err(StartError::Members)?;
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
-    // An embedded coordinator has no peers, and its proxy calls it directly. An open port would let any local process act as a proxy.
+    // An embedded coordinator has no peers, and its proxy calls it directly. An open port would let any local process act as a
+    // proxy. It has bound a free port only to get an address, which the code below and its proxy use as this node's name.
     let grpc_listener = if config.embedded {
         drop(grpc_listener);
         None

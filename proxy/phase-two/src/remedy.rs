@@ -21,8 +21,8 @@ use std::sync::Arc;
 /// How many dirty rows a reason names.
 const NAMED_ROWS: usize = 5;
 
-/// What becomes of the columns that were dropped since the branch. Only `Restore` may skip them, since one may just
-/// have been renamed.
+/// What becomes of the columns that were dropped since the branch. A column that seems dropped may only have been renamed, and
+/// would then keep the branch's value. So the undo is refused, unless an operator has chosen `Restore`.
 pub(crate) fn dropped(remedy: Remedy) -> Dropped {
     if remedy == Remedy::Restore { Dropped::Skip } else { Dropped::Refuse }
 }
@@ -51,6 +51,7 @@ pub(crate) fn adjust(
         Remedy::Undo | Remedy::Difference => {
             record.keep_direct_writes(current, &Vec::from_iter(entries.iter().map(shared)))
         }
+        // For this remedy the callers run no undo at all, so the record does not matter.
         Remedy::KeepCurrent => {}
     }
 }

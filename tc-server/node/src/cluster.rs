@@ -249,9 +249,10 @@ impl Cluster {
             self.environment.clock.at_least(node.read(|state| state.clock()));
 
             // Create the leader. A single node has no peers that could notice a restore of its disk. So it lists each period of
-            // leadership, with the log index at its start, in the file `runs`, before any proxy can see that period. `former` has
-            // the earlier periods. `leadership` is a channel that closes when `leading` is dropped, and so signals the end of
-            // this period.
+            // leadership, with the log index at its start, in the file `runs`, before any proxy can see that period. Proxies and
+            // databases remember the period and index that they have seen. If the list later shows that this log has not reached
+            // those, the disk was restored (`runs`). `former` has the earlier periods. `leadership` is a channel that closes when
+            // `leading` is dropped, and so signals the end of this period.
             let (leading, leadership) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
             let path = self.directory.path();

@@ -94,7 +94,8 @@ pub struct AwaitDecisions {
     pub before: NextStep,
 }
 
-/// What a session does after [`AwaitDecisions`].
+/// What a session does after [`AwaitDecisions`]. Today's proxies send only `Read` and `ReadWithRowLocks`. The other two are for
+/// the commit dependencies of 0.7.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextStep {
     /// It commits. The first rollback ends the wait, since the commit must then fail.

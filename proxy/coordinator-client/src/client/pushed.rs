@@ -65,7 +65,9 @@ impl Queues {
             }
             ToProxy::Verdict(verdict) => {
                 // The verdict says whether a database's server is the primary. After a failover, undone changes may have come
-                // back, so the lease on the lock view ends. A verdict that only has a newer time is routine.
+                // back, so the lease on the lock view ends. A verdict also has the newest time that proxies have written into the
+                // database's `atone.progress`, by which a restore is noticed. That time advances under any traffic, so a verdict
+                // that differs in nothing else leaves the lease alone.
                 if !shared.primaries.only_advances_progress(&verdict) {
                     shared.view.drop_lease();
                 }

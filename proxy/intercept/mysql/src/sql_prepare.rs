@@ -78,6 +78,9 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     if arguments.is_empty() || arguments.len() != parameters.len() || !arguments.iter().all(is_variable) {
         return Ok(());
     }
+
+    // Read each variable's value and character set. The casts keep the server from converting them to the session's character
+    // set, and the LIMIT overrides a `sql_select_limit` of 0.
     let columns = arguments
         .iter()
         .map(|name| format!("CAST({0} AS BINARY), CAST(CHARSET({0}) AS BINARY)", name.text()));

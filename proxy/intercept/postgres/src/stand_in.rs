@@ -85,6 +85,9 @@ pub(crate) fn withhold_read(
 
 /// Binds the stand-in of a write in an XA branch, if it can have one. `tables` has the schema version of each table that the
 /// statement's name can mean. The stand-in is reused only while those stay the same.
+///
+/// Otherwise this does nothing, and the withheld Bind goes to the client's own statement when that runs. A write with RETURNING
+/// gets no stand-in: this one has no records around its result columns, so DDL that changes their types would make it fail.
 pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) {
     let Execution { statement, bind, .. } = execution;
     let Class::Write(write) = statement.class() else { return };

@@ -48,7 +48,8 @@ impl Leader {
             let memory = &mut *self.memory();
             let now = Instant::now();
             memory.proxies.check_health(now);
-            // A branch that stays undecided keeps its database in use. Counting once a second is enough for that.
+            // Only a database that is *in use* gets a maintainer. That is one which has recently got a branch, or still has an
+            // unfinished one. `feed.resources()` lists the latter, and noting them once a second is enough.
             if round % CHECKS_PER_SECOND == 0 {
                 memory.feed.resources().for_each(|resource| memory.proxies.note_use(resource, now));
             }

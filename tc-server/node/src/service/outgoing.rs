@@ -104,9 +104,10 @@ impl Outgoing {
             // `Reported` names the columns that a branch has changed, and `Unreserved` ends a reservation. Without these, the
             // view assumes that all columns have changed, or that a key is still reserved. Both are safe.
             Change::Reported(..) | Change::Unreserved(_) => false,
-            // The release of a committed branch can wait, unless the release of another branch of its transaction in this
-            // database is queued already. A read may see only some branches of such a transaction, so it is repeated if the view
-            // learns of the commit while it runs. If the news came late, reads that began after the commit would be repeated too.
+            // The release of a committed branch can wait, unless its transaction has several branches in this database. The sign
+            // of that is an earlier release of the same transaction in the queue. A read's snapshot may have only some of those
+            // branches, so the proxy repeats a read during which its view learns of such a commit. If the event were delayed, it
+            // would also repeat, without need, the reads that began after the commit.
             Change::Released((xid, _), Outcome::Committed) => self.events.iter().any(|earlier| {
                 matches!(earlier.kind(), EventKind::Changed(at, Change::Released((of, _), _)) if of == xid && at == resource)
             }),

@@ -30,8 +30,8 @@ pub struct Command {
     pub entries: Vec<Entry>,
 }
 
-/// One change to the state. Entries are idempotent: applying one again gives the same reply and changes
-/// nothing.
+/// One change to the state. Entries are idempotent: applying one again gives the same reply and changes nothing. An exception is
+/// `Number`, which allocates a new id each time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Entry {
     /// Begins a transaction.
@@ -232,7 +232,8 @@ pub enum Entry {
         /// The step.
         branch: BranchId,
     },
-    /// Changes the *enlisted* tables of a resource, which are those that can have global locks, or their leases.
+    /// Changes the *enlisted* tables of a resource, which are those that can have global locks. It also begins or ends a proxy's
+    /// lease on that set, with which the proxy skips the lock check for writes to other tables.
     Enlistment {
         /// The resource name.
         resource: String,

@@ -41,7 +41,9 @@ pub fn as_select(outline: &Outline<'_>, list: &str) -> Option<String> {
 }
 
 /// The text of the query of an INSERT, with a cast for each bare value in its select list. `type_at` gives the type of the
-/// INSERT's column at a position. The INSERT would give that value its column's type, but in a subquery it would be text.
+/// INSERT's column at a position. The caller uses this text as a subquery, to find the rows that the INSERT proposes. In `INSERT
+/// INTO t (day) SELECT '2024-01-01'`, the server gives the literal the type of `day`. In a subquery, it would be text without the
+/// cast.
 pub fn with_typed_values<'t>(
     outline: &Outline<'_>,
     query: &Span,

@@ -109,7 +109,8 @@ pub(crate) enum KeyedOutcome {
         payload: Bytes,
         seen: Seen,
     },
-    /// The write has autocommitted before its keys could be checked against the global locks. This is its reply.
+    /// The write has autocommitted before its keys could be checked against the global locks, because a KILL QUERY has hit the
+    /// BEGIN that the proxy sent ahead of it. This is its reply.
     Committed(Bytes),
     /// The write failed, with its diagnostics if they were fetched.
     Failed(ServerError, Option<DiagnosticsReplies>),
@@ -119,6 +120,7 @@ pub(crate) enum KeyedOutcome {
 
 impl KeyedOutcome {
     /// Builds the outcome from the results of the queries `before` the write, its `own` result, and the results `behind` it.
+    /// `before` has only those of the plan's queries, without the one of BEGIN.
     pub(crate) fn of(
         plan: &RunPlan,
         mut before: Vec<QueryResult>,
@@ -133,7 +135,7 @@ impl KeyedOutcome {
                 Ok(Self::Done { ok, payload, seen: Seen { key_queries: before, step, image, behind } })
             }
             QueryResult::Error(error) => Ok(Self::Failed(error, behind.and_then(|behind| behind.reply))),
-            // Such a write returns no rows, so this reply ends the session.
+            // Such a write never returns rows. If it has, the proxy cannot make sense of the replies, and ends the session.
             QueryResult::Rows(_) | QueryResult::TooMany => Err(End::Done),
         }
     }

@@ -104,8 +104,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
         if !is_call || is_qualified || is_pinned {
             continue;
         }
-        // The inner cast limits the width to 19 characters. MariaDB takes a cast's width from its argument, and an unset variable
-        // has no limit.
+        // The inner cast keeps the width that the client is told for the result column close to the function's own. MariaDB takes
+        // a cast's width from its argument. A variable that is not set yet, as when the statement is prepared, has no limit.
         let count = format!("CAST(CAST({variable} AS CHAR(19)) AS SIGNED)");
         // In a SELECT the call stays inside IFNULL, so that the column keeps its type and the server still gives any warning
         // about the function. The call is never evaluated, because the variable is not NULL.

@@ -237,6 +237,10 @@ async fn known_keys(
                     continue;
                 }
                 let Some(table) = described(entry) else { continue };
+
+                // There are no queries if a key's value makes no valid literal. The table is then checked as a whole. Unlike
+                // inserted rows, these rows need not all be found again (`min_rows` is 0): the old keys are in `wanted` already,
+                // and a later statement may have deleted a row.
                 let Some(reads) = mysql_images::image_of_rows(table, &mysql_images::keys_of(table, rows))
                 else {
                     wanted.tables.whole(entry);

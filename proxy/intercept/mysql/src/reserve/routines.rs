@@ -22,8 +22,8 @@ use atone_proxy_isolation::{restricted::Restricted, table_uses::Namesakes};
 use atone_sql::stored_code::{RowUse, Searches};
 use std::time::Instant;
 
-/// Waits for the undecided changes that hide rows from `searches`. The proxy cannot determine which rows the statement
-/// writes, as with a CALL (`local::unparsed`), but it can still find conditions in SQL text. `searches` are those in the
+/// Waits for the undecided changes that hide rows from `searches`. This is for a statement whose written rows the proxy cannot
+/// determine, such as a CALL (`local::unparsed`). The proxy can still find conditions in SQL text. `searches` are those in the
 /// statement, and in the routines and triggers that it runs. `reach` has the tables that they may write, and `literals` the
 /// statement's values.
 ///
@@ -120,7 +120,9 @@ async fn searched_rows(link: &mut Link, searches: &Searches, reach: &Reach) -> R
             // The statement waits only if an undecided row meets the condition. So with `WHERE salary > 5000`, a client could
             // learn from the delay about a column that it may not read. `limit_to_readable` drops such a condition, so that every
             // row counts. That costs a query, and matters only while the table has undecided rows. The `None` says that the
-            // statement has no xid. A client that uses `session_track_transaction_info` would notice the query.
+            // statement has no xid. A client that uses `session_track_transaction_info` would notice the query in its open
+            // transaction, so its condition is dropped without one. In autocommit the proxy hides its queries from such a client
+            // (`link::tracking`).
             if link.resource.undecided.has_holders(&entry.name, None) {
                 if link.state.is_tracked() && !link.state.autocommits() {
                     rows.forget_predicate();

@@ -23,7 +23,10 @@ use atone_sql::{condition::TableUse, postgres::Class};
 ///
 /// A flag is NULL if it is false. OIDs below 16384 are built in, and are left out. A table is not plain if it has inheritance
 /// children, or a row security policy that may reach other tables. A policy may do so if it has a subquery, or uses another
-/// object such as a user's function.
+/// object such as a user's function. `{SUBLINK` marks a subquery in the stored form of a policy.
+///
+/// Temporary tables are left out, because no other session can change them. Temporary views stay, since they may read other
+/// tables.
 pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     t.kind, t.name, t.locks, t.plain, t.writes FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
@@ -93,7 +96,8 @@ impl Touched {
             }
             touched.relations.push(Relation { name, plain_oid });
         }
-        // A partitioned table comes once for itself and once for its partitions.
+        // A partitioned table has two rows with the same name, one for itself and one for its partitions, because their `relkind`
+        // differs.
         touched.relations.sort();
         touched.relations.dedup();
         Some(touched)

@@ -27,8 +27,11 @@ pub(crate) struct Replay {
     again: bool,
 }
 
-/// Whether a statement may run again. Functions may have effects that a rollback leaves, so they are repeated only if they lock
-/// rows, as those do that claim a job. A statement with `NOWAIT` wants the error.
+/// Whether a statement may run again. If it may not, the client gets the error of the lock conflict, which is always safe.
+///
+/// A function may have effects that a rollback leaves, so a statement that calls one is usually not repeated. The exception is a
+/// statement that locks rows in a view, a function or a nested read, as one does that claims a job from a queue. A statement with
+/// `NOWAIT` is never repeated, because it asks for an error in place of a wait.
 fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
     // `leads_to_claim`: the statement reaches a routine with `SKIP LOCKED`.
     let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;

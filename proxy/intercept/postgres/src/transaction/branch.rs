@@ -24,7 +24,8 @@ pub(crate) type Branch = atone_proxy_branch::Branch<PostgresBranch>;
 /// of lock keys.
 #[derive(Debug, Default)]
 pub(crate) struct PostgresBranch {
-    /// The keys of its transaction-level advisory locks.
+    /// The keys of its transaction-level advisory locks. The local commit releases those on the server, so the branch gets a
+    /// shared global lock for each. The next holder of such an advisory lock finds that, and waits for the decision.
     pub advisory_locks: BTreeSet<LockKey>,
     /// The tables and partitions written, by OID.
     pub written: BTreeMap<u32, String>,
@@ -38,7 +39,8 @@ pub(crate) struct PostgresBranch {
     pub counted: usize,
     /// The tables whose keys were updated. The old key of each row is known.
     pub moved: BTreeSet<String>,
-    /// DDL may have truncated, dropped or altered tables, or added foreign keys.
+    /// DDL may have truncated, dropped or altered tables, or added foreign keys. The commit then waits until no global
+    /// transaction holds a row of those tables.
     pub takes_tables: bool,
     /// The tables that local DDL has altered, or given triggers or unique indexes.
     pub altered_tables: Vec<String>,

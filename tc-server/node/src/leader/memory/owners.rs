@@ -52,7 +52,7 @@ impl Owners {
     }
 
     /// Forgets what a stream has announced. Its owners do not count as gone, because the end of a stream says nothing of the
-    /// applications behind its proxy.
+    /// applications behind its proxy. A gateway is the exception, which `abandoned` handles.
     pub(crate) fn disconnect(&mut self, stream: SessionId) {
         self.announced.retain(|_, streams| {
             streams.remove(&stream);
@@ -75,7 +75,8 @@ impl Owners {
             }
         }
 
-        // A gateway that no stream announces is gone. Any other owner is gone only once a proxy has reported that.
+        // A gateway runs inside its proxy, so it counts as gone once no stream announces it. Any other owner is gone only once a
+        // proxy has reported that.
         let mut abandoned = Vec::new();
         for (&(tenant, id), xids) in &transactions {
             let owner = (tenant.to_owned(), id.to_owned());

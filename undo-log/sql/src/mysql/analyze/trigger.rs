@@ -6,6 +6,8 @@
 //! ```sql
 //! IF @atone_undo IS NULL OR <the session's user> <> 'atone' THEN <the body>; END IF
 //! ```
+//!
+//! The undo sets that variable. Any client could set it too, so the condition also asks for the service account, here `atone`.
 
 mod choices;
 mod computation;
