@@ -552,9 +552,11 @@ async fn a_session_that_tracks_its_transaction_skips_no_hidden_row() {
                     };
                     tokio::join!(writer.query_drop(WRITE), undo).0.expect(&place);
                 } else {
+                    // At this level the write keeps no lock on a row that it skips, so the undo can finish before the commit.
+                    writer.query_drop("SET TRANSACTION ISOLATION LEVEL READ COMMITTED").await.unwrap();
                     writer.query_drop("BEGIN").await.unwrap();
                     writer.query_drop(WRITE).await.unwrap();
-                    sql::rollback(&mut holder).await.unwrap();
+                    assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{place}");
                     assert_eq!(error_of(&mut writer, "COMMIT").await.0, 1213, "{place}");
                     assert_eq!(
                         error_of(&mut writer, &format!("BEGIN | {WRITE} | COMMIT")).await.0,
