@@ -1,9 +1,11 @@
 //! Refuses a write that has evidently lost its xid, and makes its transaction unable to commit.
 //!
 //! An SQL commenter is a library that copies a request's trace headers into a comment on each statement. The xid travels in
-//! `tracestate`. It gets lost in two ways:
+//! `tracestate`. A write whose trace names a committed transaction is normally *background work*, such as a job that has outlived
+//! its request, and runs as a local write. The xid gets lost in two ways:
 //!
-//! * It copies `traceparent`, but not `tracestate`. If a gateway has started that trace, the trace id names the transaction.
+//! * The commenter copies `traceparent`, but not `tracestate`. If a gateway has started that trace, the trace id names the
+//!   transaction.
 //! * The application prepares a statement once, with the comment of its first request. Once that request has committed, later
 //!   executions would run as background work. The evidence is that the connection's latest text has another xid, which is active.
 //!

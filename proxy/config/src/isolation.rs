@@ -6,10 +6,10 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Isolation {
-    /// It sees the change, as with Seata.
+    /// It sees the change, although a rollback may still undo it.
     ReadUncommitted,
-    /// It returns only committed data. `read_checked` and `read_speculative` select it too, just as PostgreSQL gives READ
-    /// COMMITTED to a client that asks for a weaker level.
+    /// It returns only committed data. `read_checked` and `read_speculative` were weaker levels of earlier releases. Those names
+    /// now select this level, so that old configurations stay valid.
     #[default]
     #[serde(alias = "read_checked", alias = "read_speculative")]
     ReadCommitted,

@@ -89,8 +89,9 @@ impl QueuedDdl {
         self.closure.reopen_in(HEAD_START);
     }
 
-    /// Like [`Self::run_online`], but the `HEAD_START` begins again while the statement `is_blocked` by a table lock, for at most
-    /// `wait`. A write would queue behind it in the database anyway, with a plan for the old definition.
+    /// Like [`Self::run_online`], but the tables stay closed while the DDL still waits for its table lock (`is_blocked`), for at
+    /// most `wait`. Opening them earlier would gain nothing. A write would queue behind the DDL in the database, and then run
+    /// with a plan for the table's old definition.
     pub async fn run_online_once_locked<F: Future<Output = bool>>(
         &self,
         wait: Duration,

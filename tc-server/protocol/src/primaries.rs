@@ -84,8 +84,9 @@ pub enum Standing {
     Refused(String),
 }
 
-/// Which proxy does the work that concerns a whole database: it probes the primary, sweeps and counts the undo table, and records
-/// the log's position. All of that may safely be done twice, so the choice only saves work.
+/// Which proxy does the work that concerns a whole database. It probes the primary, deletes leftover undo records and counts the
+/// others. It also stores the position of the coordinators' Raft log in the database, which exposes a coordinator that is later
+/// restored from an old backup. All of that may safely be done twice, so the choice only saves work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Maintainer {
     /// The leader has named none, so each proxy does what its own use of the database needs.

@@ -2,7 +2,8 @@
 //!
 //! The row key is the lock key of the row itself, usually made of its primary key. An existence key locks the fact that a row
 //! with a referenced value exists, and has an index name such as `exists (id)`. A branch that adds or removes a child row holds
-//! that key of the parent.
+//! that key of the parent. A read that is about to lock parents FOR UPDATE waits for those branches. It has only reserved the
+//! parents' row keys by then, so it derives the existence keys from those.
 //!
 //! For example, inserting an order of customer 7 locks `exists (id)` with the value 7 in `customers`. Its bytes differ from those
 //! of the customer's row key, because the two sides of a foreign key may have different types.

@@ -111,7 +111,8 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
     match many {
         Many::Insert(rows) => insert(rows),
         Many::Delete(rows) if table.is_keyless() => delete_copies(table, &target, rows),
-        // The index is forced, because a scan would wait for the locks of other rows.
+        // The index is forced, because a scan would wait for the locks of other rows. The multi-table form `DELETE t FROM t` is
+        // the one that accepts an index hint.
         Many::Delete(rows) => Some(format!(
             "DELETE {target} FROM {target} FORCE INDEX ({}) WHERE {}",
             identifier(&table.key.name),

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 /// The first of three identity queries, which go from the most exact to the least. It identifies the database cluster, its
-/// timeline, and the current run of its shared memory. A promotion starts a new timeline. The WAL file name shows that at once,
-/// the control file only later.
+/// timeline, and the current run of its shared memory. A promotion starts a new timeline. The first 8 digits of the WAL file's
+/// name are the timeline, and show that at once. The control file shows it only later.
 const WITH_TIMELINE: &str = "SELECT pg_catalog.concat_ws(':', \
     (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
     CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' ELSE \

@@ -83,9 +83,11 @@ pub(super) async fn can_suppress_triggers(client: &Client) -> Result<bool, Error
 const UNWRITABLE_SCHEMAS: &str = "SELECT DISTINCT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname::text = ANY ($1) AND c.relkind IN ('r', 'p') AND NOT (has_table_privilege(c.oid, 'INSERT') \
     AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')) ORDER BY 1";
-/// An undo runs as the owner of its table. This query lists the owners whose role the service account cannot take yet. It leaves
-/// out superusers. It also leaves out the members of the service account's own role, since granting one of those would form a
-/// cycle. It considers the tables in the schemas `$1`, or all if that is empty. While there are no such tables yet, the
+/// An undo runs as the owner of its table. This query lists the owners whose role the service account cannot take yet. Taking a
+/// role needs its SET option from release 16 on, and only membership before. The query leaves out superusers and the members of
+/// the service account's own role, because the service account undoes their tables as itself.
+///
+/// The query considers the tables in the schemas `$1`, or all if that is empty. While there are no such tables yet, the
 /// database's owner stands for their owners. The second column says that the grant would make the service account a member of
 /// `rds_iam`. On RDS it could then no longer log in with a password.
 const UNREACHABLE_OWNERS: &str = "WITH owners AS (SELECT c.relowner AS oid FROM pg_class c \

@@ -57,8 +57,9 @@ impl Claim {
         for due in run {
             let (id, attempts, is_retry) = (due.message.id.clone(), due.attempts, due.message.is_retry);
             if let Err(failure) = self.attempt(due).await {
-                // Keep the slot for a while, unless this was the message's first attempt. A failure does not count as an attempt
-                // if the target is still at work or not configured yet, or if nothing was sent.
+                // Keep the slot until `MIN_FAILED_RETRY` has passed, unless this was the message's first attempt. It is also kept
+                // after a failure that does not count as an attempt, which can repeat without limit. That is one in which the
+                // target is still at work or not configured yet, or nothing was sent.
                 if is_retry || !failure.is_attempt() {
                     sleep_until(self.since + MIN_FAILED_RETRY).await;
                 }
@@ -80,6 +81,7 @@ impl Claim {
                 Ok(Some(payload)) => message.payload = payload,
                 // An operator has deleted it.
                 Ok(None) => return Ok(()),
+                // The target is not at fault, so this gets a kind of failure that uses up none of the message's attempts.
                 Err(error) => return Err(Failure::new(FailureKind::InProgress, error.to_string())),
             }
         }

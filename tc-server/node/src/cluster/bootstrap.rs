@@ -1,7 +1,8 @@
 //! Determines the identity of a data directory at startup.
 //!
 //! The *identity* is the cluster's id and this node's id in it. A directory without one founds a new cluster, unless it is empty
-//! and the configuration says to join one.
+//! and the configuration has `join` or `members`. With `join`, the node waits to be added to a cluster. With `members`, the
+//! listed nodes form one together later, so that each does not found its own.
 
 use atone_tc_server_management::config::Config;
 use atone_tc_server_raft::raft::{ClusterId, Directory, Identity, LoadedNode, NodeError};

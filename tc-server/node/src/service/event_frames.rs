@@ -1,6 +1,7 @@
 //! Puts the feed's events into frames.
 //!
-//! The *feed* is the stream of lock events that the leader sends to each proxy.
+//! The *feed* is the stream of lock events that the leader sends to each proxy. A *frame* is a list of messages that are sent on
+//! that stream together.
 
 use crate::leader::SharedEvent;
 use atone_protocol::wire::{CoordinatorMessage, PackedEvents, coordinator_message::Body};
@@ -8,7 +9,8 @@ use atone_protocol::wire::{CoordinatorMessage, PackedEvents, coordinator_message
 /// The approximate maximum of the events in one frame, in bytes.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// The messages with as many of these consecutive events as fit into one frame.
+/// Starts the next frame, to which the caller may add other messages. It has one message with as many of these consecutive events
+/// as fit, or none if no event is left. That message has the id 0, because it answers no request.
 pub(super) fn next(events: &mut impl Iterator<Item = SharedEvent>) -> Vec<CoordinatorMessage> {
     let Some(first) = events.next() else { return Vec::new() };
     let mut packed = PackedEvents { first_number: first.number, events: Vec::new() };

@@ -156,8 +156,9 @@ impl State {
             .any(|(_, one)| one.resource == resource)
     }
 
-    /// Whether the server with these contents is a former primary that has come back without any commit of its successor. That is
-    /// so if its time in `atone.progress` is from before it was replaced, and it lacks commits or may lack some.
+    /// Whether the server with these contents is a former primary that has come back without catching up with its successor. That
+    /// is so if its time in `atone.progress` is from before it was replaced, and it lacks commits or may lack some. A later time
+    /// shows that it has replicated its successor, so its return is an ordinary failover.
     pub fn is_stale_primary(&self, lineage: Option<Lineage>, contents: &Contents) -> bool {
         let former = self.losses.databases.get(&contents.resource).into_iter().flat_map(|one| &one.former);
 

@@ -11,7 +11,7 @@ use super::{Conditions, TableUse};
 use crate::outline::{Block, Conjunct, Join, JoinCondition, Operator, Outline, Verb};
 use crate::token::Span;
 
-/// The most query blocks in a statement.
+/// A statement with more query blocks is not analysed, and counts as one that may use any row of its tables.
 const MAX_BLOCKS: usize = 64;
 
 /// Whether the outline can be trusted to say which rows the statement uses, so that each meets [`TableUse::conjuncts`].
@@ -62,7 +62,8 @@ impl<'a> TableUse<'a> {
         // With nested joins, as in `a LEFT JOIN (b JOIN c)`, a table's own kind of join does not tell whether it is on such a
         // side.
         if has_optional_left_side || block.has_nested_joins || block.verb == Verb::Merge {
-            // Any table may be on the optional side of a join here.
+            // Any table may be on the optional side of a join here. MERGE acts as an outer join too, since it may write where its
+            // ON finds no match.
             equalities.collect()
         } else if source.join == Join::Left {
             // A row that fails the ON of its own LEFT JOIN is joined to nothing, so it has no effect.

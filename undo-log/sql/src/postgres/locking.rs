@@ -31,7 +31,8 @@ pub struct Locking {
     pub from: usize,
     /// Its select list is empty.
     pub bare: bool,
-    /// The derived table whose rows it locks, if any, with the edits that hide the extra columns inside it.
+    /// The derived table whose rows it locks, if any. The extra columns are then added inside that table. So this has edits that
+    /// spell out an outer `*`, which would give them to the client.
     pub derived: Option<Derived>,
 }
 
@@ -45,7 +46,8 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
     let mut locked = outline.locked_sources(outer)?;
     let mut clauses = Vec::from_iter(&outer.locking);
 
-    // Find a derived table with locked rows. It is replaced in `locked` by its own tables, which come first.
+    // Find a derived table with locked rows. It is replaced in `locked` by its own tables. They are put first, so that their
+    // number, `Derived::tables`, tells them from the outer query's.
     let has_locks = |source: &&Source| match &source.kind {
         SourceKind::Derived(query) => {
             let blocks = outline.blocks_in(query).unwrap_or_default();

@@ -1,7 +1,8 @@
 //! Bounds the rows that an UPDATE or DELETE can match, by the key values in its condition.
 //!
-//! `WHERE id IN (1, 2)` *pins* `id` to two values, so the write can match at most two rows if `id` is a unique key. A write that
-//! reports that many rows has missed none. A *conjunct* is one of the parts that AND joins.
+//! `WHERE id IN (1, 2)` *pins* `id` to two values, so the write can match at most two rows if `id` is a unique key. If it reports
+//! that many, no undecided change can have hidden a further row from it, so the check for missed rows has nothing to find. A
+//! *conjunct* is one of the parts that AND joins.
 //!
 //! A `Fragment` is a piece of the statement's SQL that can be copied into the proxy's own query. `Values` are the literals and
 //! parameters of one run, and `Filled` is a query with those filled in.
@@ -51,12 +52,14 @@ impl Comparisons {
                 found.pinned.insert(column.clone(), values.len() as u64);
             }
 
-            // Keep its text for another query, unless an earlier use of one of its parameters decides that parameter's type.
+            // Keep its text for another query, unless the statement uses one of its parameters earlier. The first use decides a
+            // parameter's type, so a query with only the later use might read the client's value as another type.
             let is_reused = |at: usize| {
                 first_uses.get(all.spelling(at)).is_some_and(|first| *first < comparison.value.start)
             };
             let unqualified = all.part(comparison.columns[0].end - 1..comparison.value.end);
-            // It can be copied without its qualifier only if the column comes first, and is not in parentheses.
+            // `unqualified` runs from the column's own name to the end of the value: `id = 7` for `t.id = 7`. It would be empty
+            // for `7 = id`, and unbalanced for `(id) = 7`.
             let is_copyable = !unqualified.is_empty() && !unqualified.is_punct(1, b')');
             if is_copyable && !comparison.value.clone().any(is_reused) {
                 found.conjuncts.extend(Fragment::of(sql, unqualified.tokens()).map(|text| (column, text)));

@@ -27,6 +27,8 @@ impl View {
     /// Reads a view's query.
     pub fn of(outline: &Outline<'_>) -> Self {
         let scope = Scope { outline, variables: None };
+        // Take the query's reads and calls. Its searches are listed anew below, one for each table, because a write or locking
+        // read through the view searches those tables even if the view's own query locks nothing.
         let mut code = Code::of_statement(outline);
         code.searches.clear();
 
@@ -58,7 +60,8 @@ impl View {
             }
         }
         // A read of a plain view reaches its table through `narrowed`, which adds the outer condition. So `reads` need not list
-        // that table. If the view's condition has a subquery, all its reads stay.
+        // that table. If the view has a subquery, and so a second block, `reads` is needed for that one's tables, and stays as it
+        // is.
         if table.is_some() && blocks.len() == 1 {
             code.reads.clear();
         }
@@ -80,7 +83,8 @@ impl View {
     pub(super) fn narrowed(&self, outer: &Search) -> Option<Search> {
         let table = self.table.as_ref()?;
 
-        // This is the outer search, with the table's names in place of the view's.
+        // This is the outer search, with the table's names in place of the view's. `Origin::Code` says that those names stand in
+        // stored code, and not in the client's statement.
         let names = Search {
             written: table.written.clone(),
             name: table.name.clone(),
@@ -94,6 +98,8 @@ impl View {
             let conflict = Some(conflict.clone()).filter(|conflict| !conflict.values.columns.is_empty());
             return Some(Search { conflict, ..names });
         }
+        // A row must meet both conditions. `mentions` are the columns on which the choice of rows depends, so those of both
+        // count.
         let restriction = Restriction {
             predicate: Predicate::all([
                 outer.restriction.predicate.clone(),

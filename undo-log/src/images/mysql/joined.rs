@@ -6,6 +6,8 @@
 //! `Write` is the analysed statement, and a `Source` is one of its tables. `splice` copies a part of the statement with the
 //! literals in `params` in place of its parameters. `write.tail` is its WHERE, ORDER BY and LIMIT. `write.target` is not one
 //! target, but the whole list of tables with their joins. A source's `reference` is the name or alias that qualifies its columns.
+//!
+//! A copied part may end in a `--` or `#` comment. So a newline comes before the SQL that is added behind it.
 
 use super::column::MySqlColumn;
 use super::{
@@ -101,6 +103,8 @@ pub fn join_on_rows(
         let qualifier = format!("{}.", &sql[source.reference.clone()]);
         let listed = rows_condition(table, &qualifier, rows.iter().map(|row| &row.row))?;
         // An outer join may have found no row in this target. Its key is then NULL, and that row of the join must still match.
+        // The test is `<=> NULL`, because IS NULL would also match a zero date and, with `sql_auto_is_null`, the last inserted
+        // row.
         let key = identifier(&table.columns[table.key.parts.first()?.column].name);
         conditions.push(format!("{listed} OR {qualifier}{key} <=> NULL"));
     }

@@ -151,8 +151,11 @@ impl IndexValues {
         self.inputs.iter().find(|input| input.name == column)?.collation.as_deref()
     }
 
-    /// Keeps the expressions out of clients' writes, so that the service account computes them separately. It is for expressions
-    /// that might fail for rows which the index has never seen, and would then fail the client's write.
+    /// Keeps the expressions out of clients' writes, so that the service account computes them separately.
+    ///
+    /// An expression such as `1 / n` cannot fail for a row that its index has accepted. But an index does not cover the rows of
+    /// child tables, and an invalid index may not have seen all rows. For those the expression might fail, and with it the
+    /// client's write.
     pub fn apart_from_writes(mut self) -> Self {
         self.expressions.iter_mut().for_each(|expression| expression.is_usable_by_all = false);
         self

@@ -70,7 +70,8 @@ impl FinishedWrite {
             }
             Err(stopped) => {
                 // A failed write keeps the rows of earlier statements. If it was the first, the branch stays only if it has
-                // changes. `stop_write` sends the error, and rolls the local transaction back if necessary.
+                // changes, as when the write has run and then failed a check. `stop_write` sends the error, and rolls the local
+                // transaction back if necessary.
                 let keeps_branch = match place {
                     Place::Autocommit => false,
                     Place::OpensBranch => !branch.is_empty(),
@@ -91,7 +92,8 @@ async fn commit_autocommit_write(
     mut ran: Ran,
     rerun: Option<&mut Rerun>,
 ) -> Result<Attempt, End> {
-    // The proxy's next statements would clear the write's warnings, so those are saved for the client.
+    // The transaction is the proxy's own, and ends below in any case. So the status that the client will get already shows none
+    // as open. The proxy's next statements would clear the write's warnings, so those are saved for the client.
     link.state.server_replied(ran.ok.status);
     link.state.transaction_ended();
     let diagnostics = match ran.diagnostics.take() {

@@ -56,7 +56,8 @@ pub(crate) async fn describe_write(
 }
 
 /// Whether a statement may read rows without waiting for their locks. That holds for a read of a table, a read that calls a
-/// stored function, and a CALL. A write waits, or is refused by `prepared_rows`.
+/// stored function, and a CALL. A write needs no such check, because it meets the prepared branch's row locks. Where an UPDATE
+/// would skip the locked rows instead, `super::prepared_rows` makes it fail.
 fn may_read(plan: &Plan) -> bool {
     let may_call_stored_function = || plan.may_call() && !plan.calls_only_built_ins();
     let reads_rows = plan.role() == Role::Read && (plan.may_read_table() || may_call_stored_function());
@@ -69,6 +70,8 @@ pub(crate) async fn check_read(
     tx: &mut Transaction,
     statement: &Statement,
 ) -> Result<(), Stop> {
+    // SHOW, DESCRIBE and EXPLAIN return no rows of the tables that they name. In an `aborted` transaction, the statement gets
+    // that transaction's error anyway.
     if !may_read(statement.plan())
         || statement.plan().starts_with(&["SHOW", "DESC", "DESCRIBE", "EXPLAIN"])
         || link.state.aborted().is_some()

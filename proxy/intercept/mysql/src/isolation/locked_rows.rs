@@ -6,6 +6,9 @@
 //! query did, it is *restricted*: rewritten to name those keys. A `Read` is the statement with its plan and values, and
 //! `LockedRows` are the rows that the key query has locked (`super::locking_reads`).
 //!
+//! A read that names its row by key needs no key query. It locks the row itself, with added result columns that identify the row,
+//! and its reply is held back until the row has been checked.
+//!
 //! `Rerun` knows whether a run can be *taken back*, which frees its row locks so that the statement can run again. The plan's
 //! `locking` describes the read:
 //!
@@ -79,7 +82,8 @@ pub(crate) async fn reserve_read(
         Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
     let reserved = Box::pin(reserve_expected(link, tx, expected)).await?;
 
-    // A read FOR UPDATE also waits for the undecided transactions that have added or removed child rows of its rows.
+    // A read FOR UPDATE also waits for the undecided transactions that have added or removed child rows of its rows. An
+    // application that locks a room and then counts its bookings relies on that (`super::guards`).
     if reserved != Reserved::Refused
         && locking.exclusive
         && locking.waits
@@ -95,7 +99,7 @@ pub(crate) async fn reserve_read(
 fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
     let locking = &read.plan.locking;
 
-    // Only a read that names its row by key gets added columns.
+    // `added_at` is set only for a read that names its row by key, and so gets added columns instead of a key query.
     let names_its_row = read.added_at.is_some();
     let may_choose_others = locking.limit.is_some() && !names_its_row;
 
@@ -135,7 +139,9 @@ pub(crate) async fn lock_and_wait(
     }
 
     // Take the row locks. A read that cannot give them back first tries without waiting. If it meets a row lock, its next run
-    // reserves that row before it waits. `&[]` is the list of rows to leave out, which only SKIP LOCKED needs.
+    // reserves that row before it waits. `may_probe` ends those tries once the row lock has turned out to be no global
+    // transaction's, or half of the budget of runs is spent. `&[]` is the list of rows to leave out, which only SKIP LOCKED
+    // needs.
     let taken = if !rerun.is_possible() && may_meet_new_rows(link, tx, read) && rerun.may_probe(reserved) {
         let Some(taken) = try_lock_rows(link, read, max_rows).await? else {
             rerun.met_row_lock();
@@ -222,7 +228,8 @@ pub(crate) async fn found_others(
     let is_restricted = run == ReadRun::OnItsRows && !locks_further_tables;
     // An equal count is a proof too, except in an outer join, where a new row can take the place of NULLs.
     let is_proved_by_count = counted && !locking.outer;
-    // This count means that there were too many rows.
+    // This count means that the key query had too many rows to list. Its tables were then checked as a whole, which covers any
+    // other row too.
     let was_whole_table_checked = taken.count == u64::MAX;
     if is_restricted || is_proved_by_count || was_whole_table_checked {
         return Ok(OtherRows::None);

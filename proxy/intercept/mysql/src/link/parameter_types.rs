@@ -1,8 +1,11 @@
 //! Keeps the parameter types of one handle from affecting the executions of another (`super::handles`).
 //!
 //! Prepared statements that differ only in their tags share one statement on the server. The client gets a *handle* for each,
-//! which is a statement id of the proxy. MySQL converts a parameter to the type that it had in an earlier execution. So the
-//! shared statement is prepared again when another handle brings other types.
+//! which is a statement id of the proxy. MySQL converts a parameter to the type that it had in an earlier execution. After a
+//! number, for example, `'02134'` becomes 2134. So the shared statement is prepared again when another handle brings other types.
+//!
+//! Long data, a parameter's value that is sent ahead of its execution, would be lost with the old statement. So the decision is
+//! already made when such data arrives. The types are not known then, and count as different.
 
 use super::{
     command::{Command, End},
@@ -48,7 +51,8 @@ async fn prepare_again(link: &mut Link, old: u32) -> Result<bool, End> {
     let text = sql.text().clone();
 
     // `then` has the *epochs* at which the statement was prepared, which are counters of possible changes to the settings. If
-    // they have moved on, the text must still mean the same under the present settings.
+    // they have moved on, the text must still mean the same under the present settings. `take_effect` brings them up to date with
+    // the session's last statement.
     link.settings.take_effect();
     if then != link.settings.epochs() {
         let now = link.settings().await?;
@@ -58,7 +62,8 @@ async fn prepare_again(link: &mut Link, old: u32) -> Result<bool, End> {
     }
     let (_, Some(new)) = prepare(&mut link.server, &text).await? else { return Ok(false) };
 
-    // Close the old statement, and its form with added columns if the proxy has prepared one. 0 is the sequence id of a command.
+    // Close the old statement. The proxy may have prepared a second form of it, with result columns of its own, which
+    // `close_extended` closes. 0 is the sequence id of a command.
     link.close_extended(&close).await?;
     link.server.packets.send(&close.payload, 0).await?;
     link.statements.replace_shared(old, u32::from_le_bytes(new));

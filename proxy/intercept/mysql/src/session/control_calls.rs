@@ -27,7 +27,8 @@ impl Session {
             Err(error) => return self.link.fail(&error).await,
         };
 
-        // `atone_own` makes this connection stand for the owner of transactions, so its loss must be noticed soon.
+        // `atone_own` makes this connection stand for an *owner*, the process that will decide some transactions. Those are
+        // rolled back when their owner is gone, so the loss of the connection must be noticed soon.
         if control.function == Function::Own {
             self.link.client.shorten_keepalive();
         }
@@ -115,8 +116,9 @@ impl ControlSession for Session {
         let account = self.account().await?;
         self.link.mysql.allow_insert(&account, table).await.map_err(|error| ClientError::backend(&error))?;
 
-        // After this INSERT, the proxy can no longer roll the transaction back and begin it again unnoticed. A global commit must
-        // also wait for its end.
+        // To free row locks, the proxy may roll back a transaction that has done nothing yet, and begin it again unnoticed. That
+        // would now lose this INSERT, so `forget` rules it out. `open_branch` makes a global commit wait for the transaction's
+        // end.
         self.link.transaction_start.forget();
         self.tx.open_branch(&mut self.link);
         match self.link.server.query_one(sql).await.map_err(End::Broken)? {
@@ -138,6 +140,7 @@ impl ControlSession for Session {
                 };
                 Err(ClientError::new(kind, format!("cannot insert into {table}: {}", error.message())).into())
             }
+            // This INSERT returns no rows, so such a reply is not its own, and the session ends.
             QueryResult::Rows(_) | QueryResult::TooMany => Err(Stop::End(End::Done)),
         }
     }
@@ -157,6 +160,8 @@ fn value(control: &Control, at: usize, params: &[Param]) -> Result<Value, Client
         Argument::Bytes(bytes) => Some(bytes.clone()),
         Argument::Null => None,
         Argument::Param(at) | Argument::ByteaParam(at) => match params.get(*at) {
+            // Only the payload of `atone_publish` takes bytes. A missing one must not count as NULL, which Kafka takes for a
+            // deletion.
             None if takes_bytes => return Err(ClientError::misuse(UNBOUND)),
             None | Some(Param::Null) => None,
             Some(Param::Number(text) | Param::Temporal(_, text) | Param::DateWithTime(text)) => {

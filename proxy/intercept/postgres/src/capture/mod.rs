@@ -64,6 +64,7 @@ pub(crate) async fn choose_method(
         },
         // The mode AT undoes by images, so it has no other way.
         Mode::At => {
+            // A write that reads no column may change rows which the policies hide from reads. RETURNING would skip those.
             if !execution.statement.plan.traits.may_need_read_access {
                 Box::pin(refuse_unreadable_rows(link, txn, name)).await?;
             }
@@ -71,7 +72,8 @@ pub(crate) async fn choose_method(
         }
         // The mode XA needs no image.
         Mode::Xa => false,
-        // Any transaction can be prepared, so a write that cannot be captured makes it an XA branch.
+        // PostgreSQL can prepare any open transaction. So a write to a table that is not plain runs without capture, and turns
+        // its transaction into an XA branch.
         Mode::Auto => is_plain(link, txn, name).await?,
     };
     if uses_returning {
@@ -81,8 +83,9 @@ pub(crate) async fn choose_method(
         return Ok(Method::Returning);
     }
 
-    // A write with rules must be sent as a simple Query. That is not done where an open implicit transaction would outlast the
-    // Query (`survives_query`), as it does from PostgreSQL 18 on.
+    // A local write to a table with rules is sent as a simple Query if the client has sent it as one (`is_simple`). The exception
+    // is a Query that follows Executes without a Sync, on PostgreSQL 18 and later. Their implicit transaction would outlast the
+    // Query (`survives_query`), so the write takes the ordinary way.
     let may_query = !is_global && execution.is_simple() && !link.batch.survives_query();
     Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
 }

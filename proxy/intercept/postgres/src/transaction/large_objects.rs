@@ -4,6 +4,9 @@
 //! Drivers use large objects through FunctionCall messages, which show their effects. The effects of SQL show in the *row
 //! counters*, the server's counts of changed rows, for the catalogs that store large objects. `LargeObjectWrites` collects the
 //! effects of both. A *page* is one row of `pg_largeobject`, which holds a piece of an object.
+//!
+//! This file only takes notes. `commit::large_objects` later finds the new objects, and proves that all writes went to them: they
+//! have at least the counted pages, only they were opened for writing, and no committed page was overwritten.
 
 use super::{counted_writes::LargeObjectWrites, counters::UncapturedChange};
 use crate::error;

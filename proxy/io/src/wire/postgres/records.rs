@@ -13,13 +13,14 @@ const COLUMN_ATTRIBUTES: usize = 16;
 /// In binary format, a record begins with the number of its fields and the type of the first.
 const RECORD_HEADER: usize = 8;
 
-/// The wrapped form of a query with this many columns, such as `SELECT ROW(c0), ROW(c1) FROM (…) q (c0, c1)`.
+/// The wrapped form of a query with this many columns, such as `SELECT ROW(c0), ROW(c1) FROM (…) q (c0, c1)`. The newline ends
+/// any `--` comment at the end of the query.
 pub fn wrapping_query(query: &str, columns: usize) -> String {
     let names = Vec::from_iter((0..columns).map(|at| format!("c{at}")));
     format!("SELECT ROW({}) FROM ({query}\n) q ({})", names.join("), ROW("), names.join(", "))
 }
 
-/// The format of a column, given the result formats of a Bind.
+/// The format of a column, given the result formats of a Bind. A single format applies to all columns, and none means text.
 fn format_of(formats: &[u16], column: usize) -> u16 {
     formats.get(column).or(formats.first()).copied().unwrap_or(0)
 }

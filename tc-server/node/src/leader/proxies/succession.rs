@@ -156,7 +156,8 @@ impl Succession {
         // Both `follows` flags stay set until the address leads to the primary again.
         view.follows_primary = !is_primary && (view.follows_primary || was_primary);
 
-        // Only a current report marks the address as that of a copy.
+        // Only a report with the current round's number marks the address as that of a copy. An older one may show a server that
+        // has left this address since, and the mark would keep the present server from becoming a candidate.
         let is_copy = evidence.round == self.round && self.primary.copies.contains(&server);
         view.follows_copy = !is_primary && (view.follows_copy || is_copy);
         let changed = view.server != server;

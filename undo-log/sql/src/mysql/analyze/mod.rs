@@ -1,8 +1,9 @@
 //! Analyses MySQL statements: from SQL to a [`Class`], which is the statement's kind, and for a write to a [`Write`].
 //!
-//! Each analysis of a query or write works on the statement's [outline](crate::outline), which is its parsed structure. It also
-//! has a short form that takes the text. For the basic forms of a write, the independent parser `sqlparser` must agree on every
-//! name (`cross_check`). No SQL is generated from a syntax tree: conditions and values are passed on as the original bytes.
+//! Each analysis of a query or write works on the statement's [outline](crate::outline), which is its parsed structure. Functions
+//! that take the statement's text, such as `analyze_write`, build that outline first. As a guard against a misread statement, the
+//! basic forms of a write are parsed a second time by the independent parser `sqlparser`, which must find the same names
+//! (`cross_check`). No SQL is generated from a syntax tree: conditions and values are passed on as the original bytes.
 
 mod classify;
 mod commits;

@@ -1,7 +1,8 @@
 //! What ON DUPLICATE KEY UPDATE assigns to a conflicting row.
 //!
 //! For example, `SET n = VALUES(n)` gives `n` the value that was to be inserted, `SET n = n + 1` gives it another value, and `SET
-//! id = id` changes nothing.
+//! id = id` changes nothing. The proxy needs this to know whether an upsert may change a key, and if so, whether it already knows
+//! the new value.
 
 use super::write::Write;
 use crate::{
@@ -26,7 +27,7 @@ pub fn assigned_on_conflict(sql: &str, mode: SqlMode, write: &Write) -> Vec<(Str
 /// Classifies the `value` that is assigned to `column`: `Some(true)` for the value that was to be inserted, `Some(false)` for any
 /// other value, and `None` if the column keeps its own.
 fn is_inserted_value(mut value: Cursor<'_>, column: &str, write: &Write) -> Option<bool> {
-    // LAST_INSERT_ID returns its argument.
+    // LAST_INSERT_ID returns its argument, so `id = LAST_INSERT_ID(id)` is the same as `id = id`.
     if let Some([argument]) = value.arguments_of("LAST_INSERT_ID").as_deref() {
         value = *argument;
     }
@@ -45,7 +46,9 @@ fn is_inserted_value(mut value: Cursor<'_>, column: &str, write: &Write) -> Opti
         row if value.len() == 3 && row == write.rows.alias => Some(true),
         // `c = t.c`. In an INSERT … SELECT, `t` could also be a table of the query.
         Some(table) if table == write.table.name && write.rows.query.is_none() => None,
-        // `c = s.c` in an INSERT … SELECT is presumed to be the inserted value. The count of written rows shows if it is not.
+        // `c = s.c` in an INSERT … SELECT is presumed to be the inserted value. If it is another, the row may get a key that the
+        // proxy has not looked up. The capture notices such a row afterwards, when it compares the rows that it has found with
+        // the server's count of written rows.
         Some(_) => Some(value.len() == 3 && write.rows.query.is_some()),
     }
 }

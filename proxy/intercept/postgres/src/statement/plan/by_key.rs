@@ -26,7 +26,7 @@ pub(super) struct EquatedColumns {
     columns: Vec<String>,
     /// When the catalog was last asked.
     asked_at: Mutex<Option<Instant>>,
-    /// Its answer: the columns include a unique key.
+    /// Its answer: the columns include a unique key. `table` has no schema, so that must hold for each table of this name.
     have_key: AtomicBool,
 }
 
@@ -63,7 +63,10 @@ impl EquatedColumns {
 }
 
 /// The number of result columns of a single SELECT whose list has only names: 2 for `SELECT a, t.b FROM t`. `None` for any other
-/// statement, such as `SELECT * FROM t`. A read's stand-in wraps each result column, and so needs their number.
+/// statement, such as `SELECT * FROM t`.
+///
+/// A read's stand-in wraps each result column in a record, so that DDL cannot change its result types. For that it needs their
+/// number. It also has another text than the client's statement, which a call such as `current_query()` would reveal.
 pub(super) fn listed_columns(outline: &Outline<'_>) -> Option<usize> {
     let [query] = outline.blocks().ok()? else { return None };
     let is_name = |result: &std::ops::Range<usize>| {

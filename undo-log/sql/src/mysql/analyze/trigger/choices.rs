@@ -1,7 +1,8 @@
 //! Lists the values among which an expression of a trigger chooses, and tells whether it may be NULL.
 //!
-//! For example, `IF(NEW.n > OLD.n, 'more', OLD.note)` gives the string `'more'` or the value of `note`. A write shows only that a
-//! history accepts one of them. Its undo may choose the other.
+//! For example, `IF(NEW.n > OLD.n, 'more', OLD.note)` gives the string `'more'` or the value of `note`. The trigger may store
+//! that in a *history*, an excluded table to which it only appends. The undo fires the trigger too, and may then choose the other
+//! value. So the proxy checks in advance that the history's column accepts every choice, since the undo would otherwise fail.
 //!
 //! Each function here takes the parts of a `Term` (`super::row_changes`), whose words are in lower case.
 
@@ -48,7 +49,8 @@ impl Term {
         choices(&self.0)
     }
 
-    /// Whether a term of a listed `Computation` may be NULL. `is_nullable` says that of a column.
+    /// Whether a term may be NULL. The answer holds only for the forms that `Term::computation` knows, and not for
+    /// `Computation::Unlisted`. `is_nullable` says that of a column.
     pub fn may_be_null(&self, is_nullable: &dyn Fn(&str) -> bool) -> bool {
         may_be_null(&self.0, is_nullable)
     }
@@ -106,6 +108,7 @@ fn may_bring_null(parts: &[Part], at: usize, is_nullable: &dyn Fn(&str) -> bool)
             let ends_test = at > 0 && parts[at - 1].is_among("is not");
             !ends_test
         }
+        // These can give NULL even if no operand is NULL.
         word => word.is_among("nullif case"),
     }
 }
