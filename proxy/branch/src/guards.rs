@@ -61,7 +61,8 @@ impl AdvisoryLock {
 }
 
 /// The transactions other than `xid` that have added or removed children of these rows, which a statement is about to lock FOR
-/// UPDATE. In one database their foreign key checks would hold a lock on the parent. Only references to the row key are found.
+/// UPDATE. In one database their foreign key checks would hold a lock on the parent. Only references to the row key are found, so
+/// the statement does not wait for the writer of a child that references another unique key.
 pub fn child_writers<'k>(
     undecided: &UndecidedRows,
     parent: &Entry,
@@ -87,10 +88,10 @@ pub fn child_writers<'k>(
 }
 
 /// Waits up to `limit` for the decisions of `holders`. Returns the client's error if one stays undecided, in which `what` names
-/// the guard. `locks` says whether the session holds row locks. An undo may need those, so such a session waits only briefly for
-/// one.
+/// the guard. `locks` says whether the session holds row locks. An undo may need those, so such a session waits at most
+/// two seconds for a holder's undo.
 ///
-/// A holder that is rolling back no longer counts, because reads do not see its changes.
+/// A holder that is still rolling back at the end causes no error, because reads do not see its changes.
 pub async fn await_holders(
     check: &mut LockCheck<'_>,
     what: &str,
@@ -103,7 +104,8 @@ pub async fn await_holders(
     // `before` tells the leader that a read follows the wait, and whether the session holds row locks meanwhile.
     let before = locks.next_step();
     let decisions = check.await_decisions(Vec::from_iter(holders), before, begun, limit).await?;
-    // The leader ends a wait early only in a cycle.
+    // The leader waits for `limit`, but never longer than `MAX_WAIT`. If it answers sooner with an undecided holder, it has
+    // found a cycle of waits.
     let is_deadlock = begun.elapsed() < limit.min(MAX_WAIT);
     Ok(decisions.undecided.first().map(|holder| ClientError::guard_held(what, *holder, is_deadlock)))
 }

@@ -3,7 +3,8 @@
 use atone_protocol::{BranchId, Lineage, UndoKey, Xid};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A new id for a message, which sorts by this host's time. Xids come from the coordinator's client.
+/// A new id for a message that an application stores with `atone_publish`. It sorts by this host's time. It only borrows the type
+/// `Xid`: the xids of global transactions come from the coordinator's client.
 pub fn message() -> Xid {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Xid::new(now.as_millis() as u64, rand::random())

@@ -310,7 +310,8 @@ impl RowWait<'_> {
             .hidden(self.undecided, self.constants, self.xid, now, &mut progress.harmless)
             .await;
         let mut hidden = match met {
-            // A gap is a time that the view has missed. It counts as an undo below, which begins the next round.
+            // A gap is a time that the view has missed. The view cannot rule out an undo in it, so `was_undone` below is true,
+            // and the next round begins.
             Met::Nobody | Met::Unknown(Unknown::Gap) => Hidden::default(),
             Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows),
             Met::Unknown(Unknown::NoLeader(error)) => return Err(waiter.unavailable(&error)),
@@ -388,7 +389,9 @@ struct Progress {
     /// How often it may still wait for hidden rows. Under steady traffic there may always be another, so waiting for
     /// all would starve.
     hidden_waits_left: usize,
-    /// Every row that could match in the first round is reserved. A row that is hidden later has come after the statement.
+    /// Every row that could match in the first round is reserved. A row that is hidden later then counts as changed after the
+    /// statement, and needs no wait. It is false with a limit, where each round may choose other rows. It also becomes false if
+    /// the hidden rows could not all be listed or reserved.
     has_reserved_all: bool,
     /// The last round has not waited for hidden rows that may have come before the statement.
     has_passed_hidden_rows: bool,

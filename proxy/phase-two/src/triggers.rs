@@ -80,8 +80,8 @@ pub(crate) struct Difference<'r> {
 
 impl<'r> Difference<'r> {
     /// Compares the rows with their first before images, in all columns but those that triggers advance. It skips the rows of
-    /// tables without a key. `now` has each row of the record as the undo has left it, in the record's order, and `None` for a
-    /// row that does not exist.
+    /// tables without a key, which the undo verifies by counting equal rows. `now` has each row of the record as the undo has
+    /// left it, in the record's order, and `None` for a row that does not exist.
     pub(crate) fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
         let advanced = Vec::from_iter(entries.iter().map(|entry| entry.columns_advanced_by_triggers()));
         let mut differences = Vec::new();
@@ -109,7 +109,9 @@ impl<'r> Difference<'r> {
         !self.entry.columns_set_in_undo(Verb::Update).is_disjoint(&self.columns)
     }
 
-    /// The UPDATE that writes the differing columns once more, if a trigger may have set them.
+    /// The UPDATE that writes the differing columns once more, if a trigger may have set them. It fires the trigger again, so it
+    /// helps only if that now leaves them alone, as one does that reacts to a change of another column. The caller tries it once,
+    /// and blocks the undo if the row still differs.
     pub(crate) fn correction(&self) -> Option<Statement<'static>> {
         if !self.may_be_from_trigger() {
             return None;

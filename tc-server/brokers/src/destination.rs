@@ -22,7 +22,7 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Parses a URL such as `kafka://user@host:9092,host:9093`, and the topic. `secret` is the password from `secret_file` or
-    /// `secret_env`, and overrides one in the URL.
+    /// `secret_env`, and overrides one in the URL. A semicolon may separate the servers too.
     pub(crate) fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
         let (scheme, rest) = config.url.split_once("://").unwrap_or_default();
         let (account, servers) = rest.rsplit_once('@').unwrap_or(("", rest));
@@ -45,6 +45,7 @@ impl Destination {
         if user.is_empty() != password.is_empty() {
             return Err("url: a login needs both a user in the URL, and secret_file or secret_env".into());
         }
+        // One rule serves both brokers. It also lets `%` and `|` pass, which only RocketMQ allows in a topic.
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.%|".contains(c);
         let topic =
             config.topic.clone().filter(|topic| (1..=249).contains(&topic.len()) && topic.chars().all(plain));

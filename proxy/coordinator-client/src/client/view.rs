@@ -34,7 +34,7 @@ const RENEWAL_PAUSE: Duration = Duration::from_millis(LEASE.as_millis() as u64 /
 const RETURN_WAIT: Duration = Duration::from_millis(500);
 /// How often a question is asked if the stream keeps being replaced before its answer is used.
 const MAX_QUESTIONS: usize = 5;
-/// The most starts of rollbacks that wait for a slow subscriber.
+/// The capacity of the channel for [`RollbackBegun`]. A subscriber that falls further behind misses the oldest messages.
 const MAX_QUEUED_ROLLBACKS: usize = 1_024;
 
 /// The view, and the signals for the task that maintains it.
@@ -374,7 +374,8 @@ impl DatabaseView {
         ReadEnd::Asked(answer)
     }
 
-    /// A new moment, for something that the proxy has learned from the database itself.
+    /// Advances the view's clock without an event, and returns the new moment. While no leader answers, the proxy lists the
+    /// undecided branches from the undo table. This dates such a list after every moment that a read has taken.
     pub fn tick(&self) -> Moment {
         let shared = &self.client.shared.view;
         let mut state = shared.state();
@@ -454,6 +455,8 @@ impl DatabaseView {
 
         // The leader should be asked in three cases. The view has no snapshot, so only the leader knows the locks. Workers on
         // other proxies may choose the same rows. Or DDL waits or runs, and must see every user of the tables.
+        // These are only preferences: if no leader is connected, the reservation is a hold. With `may_be_wanted_elsewhere`, it
+        // waits for a leader.
         let prefers_leader =
             !has_snapshot || has_peers && unseen == UnseenRivals::OtherWorkers || !self.closed.is_empty();
         match self.client.note_hold(request, Rivalry { may_be_wanted_elsewhere, prefers_leader, has_peers }) {

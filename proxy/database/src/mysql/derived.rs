@@ -29,8 +29,9 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
         return of_parts(name.to_owned(), Locked::WithRow, parts, rows);
     }
 
-    // A query cannot compute this index. Hashes of the columns that it mentions show whether a row's values have changed. The
-    // suffix `ANY_VALUE` in its name marks a key whose values all share one lock.
+    // A query cannot compute this index, so the suffix `ANY_VALUE` in its name makes all its values share one lock. `WithRow`
+    // would take that lock for every written row. With `WhenChanged`, only a write that may change the index takes it. Hashes of
+    // the columns that the index mentions show such a change, and `-` stands for NULL.
     let texts = keys().filter_map(|key| key.expression.clone().or(key.column.as_deref().map(identifier)));
     let hash = |row: &ColumnRow| DerivedPart {
         value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.name)),

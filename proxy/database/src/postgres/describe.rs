@@ -131,7 +131,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     };
 
     // `super::plain` lists the types and properties with which an undo is known to work. Note those of this table that are
-    // *unlisted* there. For those, writes are refused, or each commit first tries a part of its undo.
+    // *unlisted* there. Some of them, such as an unknown table access method, make the proxy refuse writes. With others, such
+    // as an unknown type, each local commit first tries a part of its undo.
     let stored_types = columns
         .fields
         .iter()
@@ -249,6 +250,8 @@ fn describe_rows(
         referenced: Vec::new(),
         parents: Vec::new(),
         columns: columns.stored.clone(),
+        // On PostgreSQL this is the column that is GENERATED ALWAYS AS IDENTITY. The field has room for only one, and
+        // `PostgresEntry::identities` lists them all.
         auto_increment: columns.identities.last().copied(),
         insert_order: columns.all.iter().map(|column| column.name.clone()).collect(),
         defaults: Vec::new(),

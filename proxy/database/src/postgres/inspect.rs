@@ -51,6 +51,7 @@ impl Tx {
                     pending.push((at, Raw(Some(*value)), name, quoted));
                     display::bytes(value)
                 }
+                // Only MySQL's types give this.
                 Formatted::Computed(_) => display::bytes(value),
             });
         }
@@ -89,7 +90,9 @@ impl Tx {
         Ok(words)
     }
 
-    /// For each type name, the type as which its values are sent. None if it is gone, or if receiving it would run code.
+    /// For each type name, the type as which its values are sent. The server would run a user's function in a domain's CHECK
+    /// as the service account, so such a domain is sent as its base type. `None` if the type is gone, or if there is no way to
+    /// send it without running such code.
     async fn types_to_print(&mut self, names: &[&str]) -> Result<Vec<Option<u32>>, BackendError> {
         let query = "SELECT coalesce(to_regtype(name)::oid, 0) FROM unnest($1) WITH ORDINALITY AS t(name, at) ORDER BY at";
         let rows = self.session.query(query, &[(&names, Type::TEXT_ARRAY)]).await?;

@@ -8,6 +8,9 @@
 //!
 //! A role is *trusted* if its code may run with the service account's privileges, and a table is trusted if its owner is. The
 //! *authors* are the other roles whose code a write may run.
+//!
+//! The writes in question are the proxy's own, such as an undo. If a neighbor has an author, there is no role as which they could
+//! safely run, so `super::owners` refuses the table.
 
 use super::batch::Request;
 use super::code_sql::{
@@ -26,7 +29,9 @@ use tokio_postgres::types::Type;
 /// * `cascade`: a foreign key's action writes there.
 /// * `default`: likewise, and the action is SET DEFAULT, which evaluates the child's defaults.
 ///
-/// The undo of a table with triggers suppresses them, and its foreign keys too, so it reaches no other table.
+/// No foreign key is followed if `$1` has an ordinary enabled trigger (`tgenabled = 'O'`). Its undo suppresses that trigger,
+/// which turns the foreign keys off too. `OFFSET 0` changes no result, but keeps the planner from merging a subquery into the
+/// outer one.
 ///
 /// No lock of the undo keeps a neighbor's owner from adding code after this query. So an untrusted neighbor of a
 /// trusted table counts even without code. An untrusted table's statements run as its owner anyway, so the

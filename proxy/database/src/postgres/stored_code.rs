@@ -27,6 +27,9 @@ use tokio_postgres::{Error, Row};
 /// Further operands for the UNION in the catalog's *fingerprint*, a cheap query whose result shows whether the stored code must
 /// be read again (`super::side_effects`). They give the `xmin` of each catalog row on which the queries below depend. Those of
 /// functions, rules and partitions are part of the fingerprint already.
+///
+/// The first operand includes the internal triggers, which stand for foreign keys. Cascades matter only for the users' triggers
+/// that they fire, so that operand is empty if there is no such trigger.
 macro_rules! stored_code_versions {
     () => {
         "UNION ALL SELECT xmin FROM pg_trigger WHERE EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal) \
@@ -54,8 +57,10 @@ macro_rules! dependencies {
 }
 
 /// The text of each view, of each routine body in SQL's standard form, and of each policy. A policy is written as a DELETE with
-/// its conditions, so that it can be parsed as a statement. The server locks the objects' tables to write a text, so the query
-/// has a short lock timeout.
+/// its conditions, so that it can be parsed as a statement. The added `true` keeps the WHERE valid if it has no condition.
+///
+/// The server locks the objects' tables to write a text, so the query sets a short lock timeout for its transaction. The outer
+/// CASE is always true, and only makes `set_config` run before the text is written.
 const TEXTS: &str = "SELECT oid, CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE kind \
     WHEN 'view' THEN pg_get_viewdef(oid) WHEN 'routine' THEN pg_get_function_sqlbody(oid) \
     ELSE (SELECT concat('DELETE FROM ', polrelid::regclass, ' WHERE ', \
@@ -94,8 +99,8 @@ const POLICIES: &str = concat!(
     " FROM pg_policy o JOIN pg_class c ON c.oid = polrelid AND relrowsecurity"
 );
 
-/// The users' triggers, each with the names and types of its table's columns. A generated column has the type 0. A partition's
-/// copies of its parent's triggers are left out.
+/// The users' triggers, each with the names and types of its table's columns. A generated column gets the type 0, which is
+/// not understood, so the analysis assumes nothing about its value. A partition's copies of its parent's triggers are left out.
 const TRIGGERS: &str = "SELECT (SELECT nspname::text FROM pg_namespace WHERE oid = relnamespace) AS schema, \
     relname::text AS name, tgtype AS flags, tgfoid AS function, \
     ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum) AS names, \
@@ -106,6 +111,10 @@ const TRIGGERS: &str = "SELECT (SELECT nspname::text FROM pg_namespace WHERE oid
 /// What else a write to the table `name` may run. The column `kind` says what `target` is. For `cascade` it is a table that a
 /// foreign key cascades to, for `child` a partition or inheriting table, and for `root` the parent of a partition. The triggers
 /// of those may fire. For `default` it is a function in a column's default.
+///
+/// `TRIGGERS` lists a trigger that partitions have copied only under their parent, so a partition needs its `root` link. A
+/// `child` is listed only if it can add triggers: its own, or those of its children. Without any user's trigger in the database,
+/// only the `default` rows are needed.
 const LINKS: &str = "SELECT DISTINCT a.relname::text AS name, b.relname::text AS target, kind, \
     (SELECT nspname::text FROM pg_namespace WHERE oid = a.relnamespace) AS schema, \
     (SELECT nspname::text FROM pg_namespace WHERE oid = b.relnamespace) AS target_schema FROM ( \

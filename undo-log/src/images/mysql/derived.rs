@@ -15,7 +15,8 @@ use atone_sql::table::{Canonical, ColumnKind, Datum, Derived, DerivedPart, KeyBy
 /// An expression whose bytes are equal exactly when the server considers the strings equal.
 pub(super) fn weight(name: &str, prefix: Option<u32>) -> String {
     let value = prefix.map_or(name.to_owned(), |n| format!("LEFT({name}, {n})"));
-    // Collations with PAD SPACE ignore trailing blanks, but their weights do not.
+    // Collations with PAD SPACE ignore trailing blanks, but their weights do not. So the blanks are trimmed if the collation
+    // considers the trimmed string equal. Under NO PAD it does not, and they stay.
     let trimmed = format!("TRIM(TRAILING ' ' FROM {value})");
     format!("WEIGHT_STRING(IF({value} = {trimmed}, {trimmed}, {value}))")
 }
@@ -52,8 +53,8 @@ pub(super) fn expressions(index: &Derived) -> Vec<String> {
     index.parts.iter().map(compared).chain([shown]).collect()
 }
 
-/// Builds the key's lock value from the results of `expressions`, which it takes from `answers`. `None` if the value contains a
-/// NULL, or if results are missing.
+/// Builds the key's lock value from the results of `expressions`, which it takes from `answers`. `None` if results are missing,
+/// or if the value contains a NULL. Such a value needs no lock, because it is no duplicate and references nothing.
 pub(super) fn canonical<'w>(
     index: &Derived,
     answers: &mut impl Iterator<Item = &'w Option<Datum>>,

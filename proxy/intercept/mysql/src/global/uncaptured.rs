@@ -100,7 +100,7 @@ pub(crate) async fn run_uncaptured(
 
     // Earlier captured inserts of this branch may have no images yet. The statement may change those rows, so they are read
     // first, in all tables (`None`). If some are not found, phase one checks their table. In autocommit the branch is new and has
-    // no such inserts, so an error can only occur in an open transaction.
+    // no such inserts, so an error can only occur in an open transaction, and `false` says that it is not in autocommit.
     if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
         tx.branch = Some(branch);
         return tx.report_server_error(link, error, false).await;
@@ -114,7 +114,8 @@ pub(crate) async fn run_uncaptured(
     relay_and_prepare(link, tx, command, branch).await
 }
 
-/// Fails if the statement's target table has no transactions. XA could not roll back a write to it.
+/// Fails if the statement's target table has no transactions. XA could not roll back a write to it. Only a `target` is
+/// examined. What a multi-table write, a trigger or a routine writes to such a table is neither refused here nor rolled back.
 async fn refuse_non_transactional(link: &Link, plan: &Plan, settings: &Settings) -> Result<(), ClientError> {
     let Some(TableName { schema, name }) = target(plan) else { return Ok(()) };
     let Some(schema) = schema.as_ref().or(settings.schema.as_ref()) else { return Ok(()) };

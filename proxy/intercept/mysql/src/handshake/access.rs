@@ -54,7 +54,7 @@ enum Reason {
 
 impl AccountCheck<'_> {
     /// The check before the server sees the credentials. It decides only if the client may use all accounts of its user name, or
-    /// none.
+    /// none. That spares the query for the chosen account (`current_user`), which [`Self::after`] needs.
     pub(crate) async fn before(&self) -> Precheck {
         // Only a name of plain ASCII characters is looked up. The server unquotes and transcodes other names, so it may choose an
         // account that a lookup would miss.
@@ -184,8 +184,8 @@ pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> i
     }
 }
 
-/// Whether an account's host covers a client that is not on the proxy's host. Names with wildcards would need a
-/// reverse lookup, and never match.
+/// Whether an account's host covers this client. A client on the proxy's host never gets here, because `Masking::address` is not
+/// set for it. So `localhost` never matches. Nor does a host name with wildcards, which would need a reverse lookup.
 async fn host_matches(pattern: &str, client: IpAddr) -> bool {
     let pattern = pattern.to_ascii_lowercase();
 

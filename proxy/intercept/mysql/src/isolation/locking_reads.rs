@@ -59,7 +59,8 @@ pub(crate) enum KeyQuery {
 }
 
 impl KeyQuery {
-    /// The same query, which fails instead of waiting for a row lock.
+    /// The same query, which fails instead of waiting for a row lock. The word gets a line of its own, where no line comment
+    /// can hide it.
     pub(crate) fn without_wait(mut self) -> Self {
         let (Self::Text(text) | Self::Prepared(PreparedQuery { text, .. })) = &mut self;
         text.push_str("\nNOWAIT");
@@ -202,6 +203,7 @@ impl Read<'_> {
     /// Restricting it to those rows would give a valid result, but another one than without the proxy. So outside a global
     /// transaction it runs unchanged, and is checked by table. A read of one table (`single`) is restricted even without ORDER
     /// BY, as is any read in a global transaction. The manual allows that difference (`docs/contributing/relay-rules.md`).
+    /// A read with SKIP LOCKED is always restricted, because it must pass over the rows with global locks, and not wait for them.
     pub(crate) fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
         !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
@@ -213,7 +215,8 @@ impl Read<'_> {
         let locking = &self.plan.locking;
 
         // A join that has found fewer rows than its LIMIT has found all that match, so the LIMIT has chosen nothing. That spares
-        // it the restriction, or the check by table.
+        // it the restriction, or the check by table. A `nested` read is left out: its LIMIT is that of the derived table, while
+        // the count may be that of the outer read's rows.
         //
         // The same is true of a read of one table, but it would gain nothing, since it is never checked by table for its LIMIT.
         // So it stays restricted, which also keeps a row that is inserted in between from failing the comparison of the counts.

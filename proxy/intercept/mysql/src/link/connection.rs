@@ -442,8 +442,8 @@ impl Link {
         if !sql.is_guessed() {
             return Ok(sql.clone());
         }
-        // Predicted settings suffice for a statement that starts like a write. It is checked under any `sql_mode`, and that check
-        // confirms the prediction.
+        // Predicted settings suffice for a statement that starts like a write. It stays a write whatever the real `sql_mode` is,
+        // so it cannot escape the check of writes, and that check confirms the prediction.
         if sql.plan.is_write()
             && !sql.plan.may_be_multi_statement()
             && let Some(predicted) = self.predicted_settings()
@@ -610,7 +610,8 @@ impl Link {
         if changes::transaction(&payload, &ok).is_some() {
             self.server.tracked.report_swallowed();
         }
-        // After a deadlock an XA transaction stays, and can only be rolled back.
+        // The server has given up an XA transaction if the error was a deadlock, or if the status shows no transaction. The
+        // session may still be in it, and only an XA ROLLBACK ends that.
         if self.server.xa().is_some()
             && (ok.status & capability::IN_TRANS == 0 || code == DEADLOCK)
             && let QueryResult::Ok(ended, _) = self.server.roll_back().await?

@@ -27,6 +27,7 @@ const DIAGNOSTICS: [&str; 4] =
     ["SHOW WARNINGS", "SHOW ERRORS", "SHOW COUNT(*) WARNINGS", "SHOW COUNT(*) ERRORS"];
 
 /// Returns FOUND_ROWS() without resetting the warning counts. It selects `@@warning_count` only because MariaDB then keeps them.
+/// `LIMIT 1` overrides a session's `sql_select_limit` of 0.
 const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count LIMIT 1";
 
 /// The saved diagnostics of one statement.

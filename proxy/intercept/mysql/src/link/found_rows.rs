@@ -5,6 +5,7 @@
 
 use super::result_set::QueryResult;
 
+/// `LIMIT 1` makes it return its row even if the session has set `sql_select_limit` to 0.
 pub(crate) const FOUND_ROWS_QUERY: &str = "SELECT FOUND_ROWS() LIMIT 1";
 
 /// The value that the client must see. `None`: the server still has it.
@@ -41,8 +42,9 @@ impl FoundRows {
         self.0 = self.0.or_else(|| result.number());
     }
 
-    /// Like [`Self::queried`], but it replaces the saved value. A pipeline may have that query twice, and the second result may
-    /// have been handled first. Only the first has the client's value.
+    /// Like [`Self::queried`], but it replaces the saved value. A pipeline may have that query both before and after a write,
+    /// and its caller may save the later result before it looks at the earlier one. Only the earlier one, which is passed here,
+    /// has the client's value.
     pub(crate) fn queried_first(&mut self, result: &QueryResult) {
         self.0 = result.number();
     }

@@ -122,7 +122,8 @@ pub(crate) async fn find_touched(
     let mut lookups =
         Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
     for (name, lookup) in std::mem::take(&mut lookups.tables) {
-        // A table that no write reaches has no trace of its own, so any lock counts there.
+        // A table that no write reaches, such as a parent, has no trace of its own. Any lock counts there, which includes the
+        // shared one that a foreign key check takes.
         let trace = trace_in(&name).unwrap_or(Trace::AnyLocks);
 
         // The write may have skipped a duplicate in a unique index on an expression, where no probe finds its lock. So every

@@ -279,6 +279,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::Control(control) => call(statement, control),
         // A multi-statement of plain reads needs no split.
         Class::Unsupported(_) if plan.only_reads() => Route::Read(Effect::None),
+        // Creating or dropping a temporary table commits nothing, so this DDL is allowed. Like a read, it may call functions.
         Class::Unsupported(_) if plan.facts().defines_temporary_table => Route::Read(Effect::TemporaryTables),
         Class::Unsupported(what) => Route::Unknown(what.clone()),
     }
@@ -345,6 +346,7 @@ fn local_text_with_semicolon(statement: &Statement, state: RouteState<'_>) -> Ro
 fn one_local_statement(plan: &Plan, state: RouteState<'_>) -> Route {
     match plan.facts().kind.clone() {
         Kind::Ddl(taken) => guard_if_it_computes(Route::Ddl(taken), plan, state),
+        // `Perhaps` includes CREATE TABLE … AS, which needs the guard. COMMIT AND CHAIN has no query, and keeps its route.
         Kind::Commits(how @ (Commits::Perhaps | Commits::AndChain)) => {
             guard_if_it_computes(Route::CheckAndCommit(how), plan, state)
         }

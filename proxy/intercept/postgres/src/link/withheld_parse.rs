@@ -55,6 +55,7 @@ impl Link {
         }
 
         // Record the statement as the client's unnamed one. The flag says that its Parse follows an Execute of the same batch.
+        // If that batch's commit fails, the client never gets this ParseComplete, so the statement must then be closed.
         self.statements.parse_withheld(statement, self.batch.has_executed());
 
         // Close the server's previous unnamed statement.

@@ -110,6 +110,7 @@ fn explain_own_query_error(
 
     // The proxy may have predicted which table a name means. The query that confirms that fails if the prediction was wrong.
     // `confirmation_failed` then marks it as wrong, and returns true. No write has run, so the client gets no error here.
+    // `capture::lookup::end_prediction` recovers from the failed query, and has the write run again.
     if ran.writes.is_empty() && txn.targets.confirmation_failed() {
         return;
     }

@@ -131,7 +131,8 @@ impl Leader {
                 self.undone(xid, &mut watch, deadline).await;
                 answer
             }
-            // It has read a row whose writer has rolled back.
+            // It has read a row whose writer has rolled back. Wait for that writer's undo too, or the caller's next attempt would
+            // read the same row and fail again.
             Answer::Refused(Refusal::ReadUndone { .. }) => {
                 self.undone(xid, &mut watch, deadline).await;
                 self.await_undo_of_dependency(xid, deadline).await;
@@ -156,7 +157,8 @@ impl Leader {
     /// Whether the answer to the commit must still wait for phase two: of an XA branch, or of a Seata branch that is not AT.
     fn has_awaited_branch(&self, xid: Xid) -> bool {
         self.node.read(|state| {
-            // The rows are visible as soon as a proxy reports the commit. If that report is never logged, the task only runs again.
+            // An XA branch's rows are visible once a proxy has reported its commit, so the answer does not wait until that report
+            // is in the Raft log. If the report is lost, the branch stays committed, and its task is merely sent again.
             let is_awaited = |(id, branch): (BranchId, &Branch)| {
                 if branch.kind == Kind::Xa {
                     return !self.memory().jobs.is_reported((xid, id), TaskKind::CommitXa);

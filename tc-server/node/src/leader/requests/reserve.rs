@@ -2,7 +2,8 @@
 //!
 //! A *reservation* is a session's place in the queue for the keys that its next statement will lock (`locks::reservations`). It
 //! is kept only in the leader's memory. At its deadline it is granted although other reservations are in its way, but it fails if
-//! a global lock is.
+//! a global lock is. The grant is safe, because reservations only avoid errors: the statement then meets the others' row locks in
+//! the database.
 //!
 //! A *resource* is a database. DDL reserves a *fence key*, which stands for a whole table, for each of its tables. A key whose
 //! table is `FENCE` stands for the whole resource. A `Party` is a node of the wait-for graph: a global transaction, or a session
@@ -235,7 +236,8 @@ fn reservation_for(
         reservation.go_first();
     }
 
-    // DDL waits for the prepared XA branches of the transactions that exist by now, and not for those of later ones.
+    // DDL waits for the prepared XA branches of the transactions that exist by now, and not for those of later ones. A later
+    // transaction has waited for the DDL, or uses other tables. Xids sort by age, so the greatest one marks the boundary.
     if reservation.is_ddl() {
         reservation.newest_before = state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
     }

@@ -12,7 +12,8 @@ use std::time::Instant;
 
 static COPY: Mutex<Option<(Instant, State)>> = Mutex::new(None);
 
-/// Whether all keys were free when the copy was made.
+/// Whether all keys were free when the copy was made. The copy is renewed after three times `WINDOW`, the time for which a
+/// planted bug holds a race open. Always false unless this bug is switched on.
 pub(in crate::leader) fn was_free(state: &State, check: &Check) -> bool {
     if !planted(Bug::StaleLockRead) {
         return false;

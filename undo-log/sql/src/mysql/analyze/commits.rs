@@ -16,6 +16,7 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
     };
     let all = list.cursor();
     let commits = |at: usize| match String::from_utf8_lossy(all.spelling(at)).to_ascii_uppercase().as_str() {
+        // Setting `autocommit` may commit, and EXECUTE may run any statement.
         "COMMIT" | "AUTOCOMMIT" | "@@AUTOCOMMIT" | "EXECUTE" | "`AUTOCOMMIT`" | "XA" | "ALTER" | "RENAME"
         | "GRANT" | "REVOKE" | "OPTIMIZE" | "FLUSH" | "INSTALL" | "UNINSTALL" => true,
         // After a ROLLBACK, later statements run in autocommit.
@@ -38,6 +39,7 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
         }
         other => other.starts_with("@@") && other.ends_with(".AUTOCOMMIT"),
     };
+    // Every token but a literal or parameter is tested, wherever it stands. So a column named `commit` counts too.
     Some(all.indexes().any(|at| !all.is_value(at) && commits(at)))
 }
 

@@ -56,8 +56,8 @@ pub(crate) fn read_kind_of(
         return if has_query { ReadKind::Keeps } else { ReadKind::Other };
     }
 
-    // `INSERT(…)` and `REPLACE(…)` are string functions. In a plain read such a word is only a name, as in `r.update`, and in a
-    // locking read it is part of `FOR UPDATE`.
+    // Look for a write within the statement, as in `EXPLAIN ANALYZE UPDATE …`. `INSERT(…)` and `REPLACE(…)` are string functions.
+    // A statement of the class `Read` has no write: its UPDATE can only be a name, as in `r.update`, or part of `FOR UPDATE`.
     let begins_write = |at| {
         statement.is(at, "UPDATE DELETE") || (statement.is(at, "INSERT REPLACE") && !statement.is_call(at))
     };
@@ -66,6 +66,7 @@ pub(crate) fn read_kind_of(
     let calls_function = || names_in(statement.sql(), mode).is_none_or(|names| !names.called.is_empty());
     match statement.spelling(first).to_ascii_uppercase().as_slice() {
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" if locks_rows => ReadKind::Locks,
+        // A `WITH … UPDATE` or `WITH … DELETE` gets here if the proxy cannot capture it, so that its class is not `Write`.
         b"WITH" if has_write && says("UPDATE DELETE") => ReadKind::Copies,
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => read(),
         // EXPLAIN ANALYZE and MariaDB's ANALYZE really run their statement. So does MariaDB's `SET STATEMENT … FOR`.
@@ -84,6 +85,7 @@ pub(crate) fn read_kind_of(
         b"EXECUTE" => ReadKind::Executes,
         // HANDLER … READ moves a cursor, so a second run would return other rows.
         b"HANDLER" if says("READ") => ReadKind::Keeps,
+        // CHECKSUM TABLE reads all rows, and keeps nothing. It just takes the cautious path, and waits before it runs.
         b"CHECKSUM" => ReadKind::Keeps,
         // A subquery or a function may read tables.
         b"SET" | b"DO" if has_query || statement.indexes().any(|at| statement.is_punct(at, b'(')) => {

@@ -192,6 +192,9 @@ impl Plan {
                 reads = Reads { searches: Searches::Everywhere, has_later_snapshots: true };
             }
             let names = user_table_names(&reads.searches);
+
+            // Unlike in `searches`, a walk that has ended early in one schema does not count as spanning several. The statement
+            // then keeps `Everywhere` whatever the session's path, which is always safe.
             let schema_count = schemas.into_inner().len();
             Arc::new(FoundReads {
                 names,
