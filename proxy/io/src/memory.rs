@@ -247,6 +247,7 @@ impl Drop for Charge {
 /// whereas pages that are never written take none.
 #[inline]
 pub fn reserve(buffer: &mut Vec<u8>, more: usize) {
+    // A little more than the 64 MiB up to which a result is buffered, so that one step suffices.
     const LARGE_STEP: usize = 68 * MIB;
     if buffer.len() > MIB && buffer.capacity() - buffer.len() < more {
         buffer.reserve(more.max(LARGE_STEP));

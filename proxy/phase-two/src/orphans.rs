@@ -84,7 +84,9 @@ impl<'a> StoredBranch<'a> {
             xa::commit(self.backend, self.xid, self.id).await?;
         }
 
-        // With `Unknown`, the deletion on MySQL first checks that the server accepts writes.
+        // The undo record goes last, because it keeps the branch listed, so that the operator can repeat a command that has
+        // failed. `Unknown` says that nothing has shown the server to be writable yet, so the deletion on MySQL checks that
+        // first.
         self.backend.delete_records(&[(self.xid, self.id)], Writability::Unknown).await.map(drop)
     }
 

@@ -181,8 +181,9 @@ async fn undo_without_commit(
     let resolution = if order.remedy == Remedy::KeepCurrent {
         Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
     } else {
-        // Step 2: read the record within the memory budget. A large record is stored in several rows, its *parts*. Its size is
-        // known only once it is read, so it is taken to be the largest possible, and `undo_turn` lets this undo run alone.
+        // Step 2: read the record within the memory budget. Step 1 has found the size of a record that fits into one row. A
+        // larger one is stored in several rows, its *parts*, which are still unread. Its size is then taken to be the largest
+        // possible, so `undo_turn` lets this undo run alone.
         let size = tx.record_size().unwrap_or(usize::MAX);
         let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(size)).await else {
             return Ok(Attempted::NeedsMemory);

@@ -87,8 +87,8 @@ pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
 pub const HORIZON_MS: u64 = 15 * 60_000;
 /// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
-/// The most finished transactions that are retained in full. It matters only while the log has no archive, which otherwise takes
-/// them much earlier.
+/// The most finished transactions that are retained in full. It matters only in a cluster whose format is too old to have the
+/// archive. Otherwise all but a few thousand move there.
 pub const MAX_FINISHED: usize = 200_000;
 /// How far a caller's clock may be ahead. An xid from far in the future would reach the horizon too late.
 pub const AHEAD_MS: u64 = 5 * 60_000;
@@ -121,7 +121,8 @@ pub struct State {
     outcomes: outcomes::Outcomes,
     /// Decided transactions that still have branches to finish.
     unfinished: BTreeSet<Xid>,
-    /// The latest begin time of any forgotten transaction. No xid up to this time may begin.
+    /// The latest begin time of any forgotten transaction. No xid up to this time may begin, because it could be one that has
+    /// already ended, and whose late branches would join the new transaction.
     forgotten: Millis,
     /// The highest node id ever assigned.
     nodes: u64,
@@ -147,7 +148,8 @@ pub struct State {
     /// The proxies' streams that may hold a lease on their copy of the global locks.
     #[serde(skip)]
     view_leases: ViewLeases,
-    /// The undecided transactions whose rows each transaction has read.
+    /// The undecided transactions whose rows each transaction has read. Only proxies of release 0.7.0 report those, since later
+    /// ones return committed data instead.
     #[serde(skip)]
     dependencies: AllDependencies,
     /// For each reading transaction, those of its `dependencies` that must be decided before it may commit.

@@ -1,4 +1,6 @@
 //! Sends one request to one Nacos server, within limits of time and size. Redirects are not followed.
+//!
+//! Nacos is a service registry, in which the coordinator lists its nodes for the clients of Seata (`super::api`).
 
 use super::api::Request;
 use http_body_util::{BodyExt, Full, Limited};
@@ -27,6 +29,7 @@ impl Http {
     pub(super) fn new(tls: ClientConfig) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
+        // The TLS connector passes `https` URLs on to this one, which would otherwise reject them.
         tcp.enforce_http(false);
         // Requests are seconds apart. A new connection for each never meets one that the server is closing.
         let mut builder = Client::builder(TokioExecutor::new());

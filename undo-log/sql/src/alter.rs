@@ -52,7 +52,8 @@ pub struct Extension {
 pub struct Redefinition {
     /// The column, without quotes. It is in lower case if it had none.
     pub column: String,
-    /// Each way in which the statement spells it. MySQL renames the column to that.
+    /// Each way in which the statement spells it. MySQL renames the column to that, so `MODIFY Name …` would rename `name`. The
+    /// caller therefore requires each spelling to equal the table's.
     pub spellings: Vec<String>,
     /// The tokens of the new definition, from its type on.
     words: Vec<String>,
@@ -141,7 +142,8 @@ impl Redefinition {
         }
 
         // The new definition must also add no constraint and no conversion, keep the sign, and still allow NULL if the old one
-        // did. The old one must not have a character set of its own, or be zero-filled, generated or an array.
+        // did. The old one must not have a character set of its own, or be zero-filled, generated or an array. The new definition
+        // replaces all of the old one and may have none of these, so the column would lose them.
         let adds_rule = has_any(&new, CONSTRAINING) || has_any(&new, CONVERTING);
         let changes_sign = has_any(&old, "UNSIGNED") != has_any(&new, "UNSIGNED");
         let forbids_null = is_not_null(&new) && !is_not_null(&old);

@@ -224,7 +224,8 @@ fn unless_refused(answer: Answer) -> Result<Answer, CallError> {
 }
 
 /// Whether a request to the embedded coordinator must be measured. It crosses no network, so the size limit only keeps a huge
-/// entry out of the Raft log. A `Target` request may have a payload for an HTTP service or a broker.
+/// entry out of the Raft log. A `Target` request may have a payload for an HTTP service or a broker. `WritesFailed` lists
+/// statements, and `Rollback` has the caller's own text as its reason.
 fn may_be_large(request: &Request) -> bool {
     if let Request::Register(register) = request {
         return register.keys.len() + register.shared.len() > FEW_KEYS;

@@ -62,6 +62,9 @@ impl Client {
 
     /// Ends an open branch. For `RolledBack`, and for `Lost`, which means that its session has ended, this waits until the leader
     /// knows. For `Completed` it does not wait.
+    ///
+    /// The first two can keep the global transaction from committing, so their reports must not get lost. A lost `Completed` only
+    /// delays a commit.
     pub async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
         if end != BranchEnd::Completed
             && let Err(error) =
@@ -75,7 +78,8 @@ impl Client {
     /// Ends an open branch that has committed, or has written nothing.
     pub fn complete_branch(&self, key: OpenKey) {
         self.shared.open_branches.branches().remove(&key);
-        // A new stream may just have listed it. If this report is lost, the next list replaces it.
+        // This is sent after a `Close` too, because a new stream may have listed the branch again meanwhile. If the report is
+        // lost with its stream, the next stream's list lacks the branch, which ends it as well.
         self.send(FromProxy::Completed(key));
     }
 }

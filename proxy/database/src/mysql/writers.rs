@@ -104,9 +104,12 @@ impl Writers {
         called.chain(possible_views.filter_map(|word| self.missing_view(word, names, schema))).collect()
     }
 
-    /// `None` if this word of a statement names a listed view that the statement can reach. Without a default schema, a view in
-    /// any schema counts. Otherwise it is the word with a dot, as in `.name` or `schema.name`, which tells it from an unknown
-    /// call.
+    /// The entry of `missing` for a word that may be an unlisted view. It has a dot, which tells it from an unknown call. It is
+    /// `.name` if no listed view has this name, and `schema.name` if only views that the statement cannot reach have it, since
+    /// the default `schema` may have got one too.
+    ///
+    /// `None` if the word names a listed view that the statement can reach. Without a default schema, a view in any schema
+    /// counts.
     fn missing_view(&self, word: &str, names: &Names, schema: Option<&str>) -> Option<String> {
         let schemas_with_view =
             || self.all_views().filter(|(_, view)| view == word).map(|(schema, _)| schema);

@@ -89,8 +89,8 @@ impl Postgres {
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
 
         // Try a single round trip, if the keys are few and no expression of the table calls a function that may run SQL
-        // (`Dependence::Code`). That way begins and ends its own transaction, so it does not suit an `AwaitedReader`, whose
-        // transaction is open already.
+        // (`Dependence::Code`). Such a function needs a search path, which only the slower way sets. The single round trip begins
+        // and ends its own transaction, so it does not suit an `AwaitedReader`, whose transaction is open already.
         if entry.as_postgres().dependence < Dependence::Code
             && wanted.len() <= BATCHED_KEYS
             && !session.in_transaction()
@@ -142,7 +142,8 @@ impl Postgres {
         keys: &[Vec<Datum>],
         owner: &String,
     ) -> Result<Option<Vec<Row>>, BackendError> {
-        // The server checks a value of a user's type before the function begins, which may run code.
+        // The server checks a value of a user's type, such as a domain, before the function begins. That could run the user's
+        // code as the service account.
         let values = tx::parameters(entry, keys);
         if values.iter().any(|(_, kind)| kind.oid() >= FIRST_USER_OID) {
             return Ok(None);
@@ -150,7 +151,8 @@ impl Postgres {
         let sql = before_images(table, keys.len());
         let statements = [Query { sql: &sql, params: &tx::bound(&values), columns: COLUMNS }];
 
-        // The function gets no search path, and has the query in its body, so that the server keeps its plan.
+        // The function needs no search path, because this table's expressions call no function that may run SQL. It has the query
+        // in its body, so that the server keeps its plan.
         let call = session.plan_call(owner, "", &statements, Texts::InBody).await?;
 
         // The connection may have this function from an earlier read (`Kept`). Otherwise the function is created and committed

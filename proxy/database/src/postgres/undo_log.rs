@@ -67,7 +67,8 @@ impl Postgres {
     /// The current lock waits, as pairs of the waiting and the blocking pid. Waits for the proxy's own wait locks are left out.
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         // `pg_locks` is visible even to roles that cannot see other sessions' activity. `objsubid = 2` marks an advisory lock
-        // with two keys, and the pid 0 is a prepared transaction.
+        // with two keys. The blocking pid 0 is a prepared transaction. It is left out because it has no connection, and
+        // `prepared_blocker` finds it by other means.
         const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted \
             AND (locktype, classid::int8, objsubid) IS DISTINCT FROM ('advisory', $1, 2)) w \
             CROSS JOIN LATERAL unnest(pg_blocking_pids(w.pid)) AS b(pid) WHERE w.pid IS NOT NULL AND b.pid <> 0";

@@ -182,8 +182,9 @@ impl Upstream {
             }
         })?;
 
-        // Find the gRPC status: in the trailers, in the headers, or for gRPC-Web in the body. A response with trailers keeps
-        // them.
+        // Find the gRPC status: in the trailers, in the headers, or for gRPC-Web in the body. A response with trailers is passed
+        // on whole, since turning its body into bytes would drop them. The exception is a gRPC-Web response whose status is not
+        // found yet, because its body must be read.
         let mut grpc_status = body
             .trailers()
             .into_iter()

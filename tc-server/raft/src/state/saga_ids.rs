@@ -1,9 +1,10 @@
 //! The ids of sagas that are no longer retained in full.
 //!
-//! A client may give its saga an id, so that a repeated request starts no second saga. That holds for a day after the saga's end.
+//! A *saga* is a transaction whose steps are calls to services. A client may give its saga an id, so that a repeated request
+//! starts no second saga. That holds for a day after the saga's end.
 //!
-//! There can be millions, so only a hash of the id is kept. They are grouped by the time when they expire, and the copies for
-//! snapshots share a group until it changes.
+//! There can be millions, so only a hash of the id is kept. They are grouped by the time when they expire. Each group is behind
+//! an `Arc`, so that copying the state for a snapshot is cheap.
 
 use super::{Decision, Millis, Transaction};
 use atone_protocol::Xid;
@@ -19,7 +20,7 @@ const GROUP_MS: u64 = 15 * 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct EndedSaga {
     pub xid: Xid,
-    /// The hash of its steps.
+    /// The hash of its steps, which tells a repeated request from another saga that reuses the id.
     pub digest: [u8; 16],
     pub committed: bool,
 }

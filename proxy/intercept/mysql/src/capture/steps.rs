@@ -70,8 +70,8 @@ pub(crate) async fn first_queries_with_image(
         return first_queries(link, entries, job.autocommit, &queries).await;
     };
 
-    // `SELECT 1` takes the place of the image query, so that the connection saves FOUND_ROWS() first. Its result is replaced
-    // below.
+    // The image query would overwrite the client's FOUND_ROWS(). The connection saves that value before the proxy's first SELECT,
+    // but only among queries in text. So `SELECT 1` takes the image query's place there, and its result is replaced below.
     queries.pop();
     queries.push("SELECT 1".to_owned());
     let mut results = first_queries(link, entries, job.autocommit, &queries).await?;
@@ -83,7 +83,8 @@ pub(crate) async fn first_queries_with_image(
 }
 
 /// Runs the write itself, or the `rewritten` text in its place. `may_generate_keys` says that the server may generate keys. If
-/// the plan needs the step, a query for it is sent just before an unchanged write.
+/// the plan needs the step, a query for it is sent just before the write. Only the direct capture of an INSERT uses the step, and
+/// that never rewrites its statement.
 pub(crate) async fn send_write(
     link: &mut Link,
     job: Job<'_>,

@@ -139,8 +139,9 @@ impl ControlSession for ControlCall<'_> {
             return Err(failed_insert(table, Fault::read(error.body())).into());
         }
 
-        // Without an xid, the insert counts as an unchecked local write, after which the transaction cannot join. It needs no
-        // admission to a table, and no earlier ReadyForQuery is outstanding.
+        // Without an xid, the insert counts as an unchecked local write, after which the transaction cannot join. An *admission*
+        // lets a write to an application's table skip the check for global locks, so this insert needs none. Its Sync has been
+        // answered, so no earlier ReadyForQuery is outstanding.
         if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
             let admission = None;
             let earlier_readies = 0;

@@ -81,6 +81,8 @@ pub(crate) async fn join_by_tag(
         // The statement of the Bind was prepared in SQL, or does not exist. Like a FunctionCall it may write, so it enters the
         // global transaction if an earlier statement has recorded a tag.
         (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, Access::Enters).await?,
+        // A statement in a global transaction may have to be rewritten, which needs UTF-8. So a tagged text in another encoding
+        // is refused when it is prepared.
         (_, Subject::Parse(parsed))
             if !parsed.statement.is_utf8() && !parsed.statement.carried().tags.is_empty() =>
         {

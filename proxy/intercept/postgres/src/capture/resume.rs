@@ -19,14 +19,15 @@ pub(crate) async fn resume(
     txn: &mut Transaction,
     execution: &Execution,
 ) -> Result<(), Stop> {
-    // The previous Execute may exhaust the portal.
+    // Run the queue first. It may still have the previous Execute, whose reply shows whether the portal has rows left.
     send(link, txn).await?;
     link.proceed()?;
     let name = &execution.bind.portal;
     let limit = execution.limit;
 
     // A locking read fetches more rows from the proxy's portal, and they are captured like its first ones. A write's rows are
-    // buffered.
+    // buffered. In `Capture`, `write` is the index that this fetch gets in `running` below, and `reads` is the number of tables
+    // that it locks.
     if let Some(OwnPortal { name, entries }) = link.portals.own(name) {
         let capture = ReplyAction::Capture {
             write: txn.writes.running.len(),

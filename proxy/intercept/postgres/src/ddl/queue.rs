@@ -134,8 +134,8 @@ pub(crate) async fn queue_ddl(
     }
 
     // Wait for the turn. `Stopped` means that the wait was cancelled, has timed out on the server, or has lost a connection.
-    // After any other error, only DDL that is alone in its transaction fails at once. Other DDL runs, and is checked at its
-    // commit.
+    // After any other error, only DDL that is alone in its transaction fails at once. Other DDL runs without its turn. That is
+    // safe, because its tables are checked for global locks at its commit.
     let error = match turns.take(link, wanted, wait).await {
         Ok(()) => return Ok(()),
         Err(CheckError::Stopped(stopped)) => return Err(stopped.into()),

@@ -18,7 +18,8 @@ const QUERY: &str = "SELECT pg_catalog.current_setting('atone.isolation', true),
 /// The settings' initial values.
 #[derive(Default)]
 pub(crate) struct InitialSettings {
-    /// `atone.isolation`, if it is set. An invalid value counts as `read_committed`, so that the first read reports it.
+    /// `atone.isolation`, if it is set. An invalid value counts as `read_committed`, and so does a failed query. At that level
+    /// the proxy reads the setting again with a checked read, and fails that read if the value is invalid.
     pub(crate) isolation: Option<Isolation>,
     /// `default_transaction_isolation`.
     pub(crate) level: String,

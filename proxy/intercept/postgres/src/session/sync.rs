@@ -68,7 +68,8 @@ impl Session {
                 return self.sync().await;
             }
             // The triggers are fired by SET CONSTRAINTS, for which some server versions log a warning outside a block. So local
-            // writes and XA branches send it only if the catalog shows deferred triggers.
+            // writes and XA branches send it only if the catalog shows deferred triggers. A captured branch whose counters are
+            // read does not rely on the catalog, because a trigger that fired only at the commit would write rows without images.
             let fires_always = !txn.checks_local_writes(link) && link.resource.backend.mode() != Mode::Xa;
             fire_deferred(link, txn, fires_always).await;
             if expects_counts(link, txn) {
@@ -240,6 +241,7 @@ impl Session {
         link.pipeline.synchronized();
         if let Some((locks, begun)) = conflict {
             let xid = txn.binding.xid();
+            // The wait may take the session's whole lock timeout, counted from `begun`.
             let whole_timeout = |timeout| timeout;
             match Box::pin(await_keys(link, txn, xid, locks, begun, whole_timeout, Place::Idle)).await {
                 Ok(_) => {}
@@ -282,7 +284,8 @@ fn retract_results(link: &mut Link, error: &[u8]) {
 /// the client's next message.
 pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     let Some(error) = txn.binding.acknowledge_rollback() else { return Ok(()) };
-    // After a Query the client has had ReadyForQuery, and may send anything.
+    // Outside a block, the open transaction is an implicit one. On PostgreSQL 18 that can outlast a Query. The client has then
+    // had its ReadyForQuery, so an error cannot be sent now.
     let is_between_batches = link.batch.ends_in_query();
     abandon(link, txn).await?;
     if link.block.is_explicit() {
@@ -293,7 +296,7 @@ pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transac
         let status = link.run_internal().await?.ready;
         link.block.aborted(status, error);
     } else if is_between_batches {
-        // The client gets the error with its next message.
+        // The client gets the error with its next message. That includes a Sync, which would otherwise look like a commit.
         let even_for_lone_sync = true;
         link.recovery.deferred(error::response(&error), even_for_lone_sync);
     } else {

@@ -1,8 +1,8 @@
 //! The wait of a read at `read_committed`. A proxy buffers a result until the writers of its undecided rows are decided.
 //!
 //! The proxy finds those writers in its copy of the global locks, and learns their outcomes from it too. It waits here because
-//! the leader has the wait-for graph. The wait ends when all writers have committed, or as soon as one has ended so that the read
-//! must be repeated.
+//! the leader has the wait-for graph. The wait ends when each writer has committed or been undone in these tables. It does not
+//! begin at all if one has already ended so that the read must be repeated.
 //!
 //! A `CheckRead` names the writers, the database (`resource`) and the tables that were read. With `everything`, any table there
 //! may have been read. `Answer::ReadChecked` only ends the wait. It does not say that the result is valid.

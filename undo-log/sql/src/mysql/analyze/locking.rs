@@ -184,6 +184,7 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     };
 
     // The second run of a join evaluates its conditions again, and a function whose result is unknown may then give another one.
+    // With a single table, the locked keys replace the condition.
     if calls_unknown && !single {
         return None;
     }
@@ -199,6 +200,7 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     // Find the tokens of LIMIT, OFFSET and FETCH, which end at the locking clause. With a limit, the order decides which rows are
     // locked, so the key query must be able to repeat the ORDER BY (`order::positions`).
     let offset = block.clause(ClauseKind::Offset);
+    // MariaDB's OFFSET without LIMIT or FETCH is not analysed, so such a read is `Unclear`.
     if offset.is_some() && !block.has_limit() {
         return None;
     }
@@ -290,8 +292,8 @@ fn classify_calls(read: Cursor<'_>, known: KnownFunctions<'_>) -> Calls {
     // `unknown_calls` leaves out the functions that all servers have built in, and here also the word `INDEX`, because the hint
     // `FORCE INDEX (a)` is no call.
     for at in unknown_calls(read, "INDEX") {
-        // `is` matches only a bare word, because in quotes the name of a built-in function may mean a stored one. The same holds
-        // after a schema.
+        // `is` matches only a bare word, and not one in quotes or after a schema. There the name of a built-in function may mean
+        // a stored one.
         if read.is(at, known.builtins.names()) {
             continue;
         }

@@ -218,7 +218,8 @@ impl Write {
         self.order = start_of(ClauseKind::OrderBy).map(|start| start..self.limit.unwrap_or(tail.bytes().end));
         self.stable = self.limit.is_none() && is_stable(tail);
 
-        // With ORDER BY or LIMIT, `pinned` stays empty even if WHERE has such columns.
+        // With ORDER BY or LIMIT, `pinned` stays empty even if WHERE has such columns. The write then does not count as one that
+        // names its row by key, and is captured in the general way.
         if self.order.is_none() && self.limit.is_none() {
             self.pinned = pinned(outline, block);
         }
