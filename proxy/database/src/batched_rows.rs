@@ -44,7 +44,8 @@ pub enum Locked {
 /// The rows before and after the steps of an undo have been taken.
 pub struct Taken {
     /// The rows as they were locked just before the steps. `None` if a table no longer matches its entry, or if they were not
-    /// read at that moment.
+    /// read at that moment. Only an undo that runs as the tables' owner on PostgreSQL reads them then. Any other has read them
+    /// earlier, in [`Locked::Rows`].
     pub before: Found,
     /// The rows after the steps. `None` if a table no longer matches its entry, or if the steps could not be taken in one batch.
     pub after: Found,

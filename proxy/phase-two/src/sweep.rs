@@ -4,7 +4,8 @@
 //! row that remains of an undo record after its undo.
 //!
 //! Their global transaction must be finished. For a guard, every older database transaction must also have ended, because one of
-//! those could be the branch, about to insert its undo record.
+//! those could be the branch, about to insert its undo record. This file checks the first condition, and `Backend::sweep` the
+//! second.
 //!
 //! An undone record stays for [`UNDONE_RETENTION`] after its transaction is found to be finished. A proxy that has lost the
 //! coordinators learns of an undo only by listing the undo table, and must not miss one between two of its lists.

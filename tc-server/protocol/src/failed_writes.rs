@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// The most distinct writes that are tracked of a local transaction, and the most failed ones of a global one.
 pub const MAX_WRITES: usize = 256;
 
-/// The hash of a statement without literals, or with them if the statement was refused.
+/// The hash of a statement without literals, or with them if the statement was refused. The same statement would be refused
+/// again, so one with other values that succeeds is another write, and no repetition.
 pub type WriteId = u32;
 
 /// Why writes have failed. The Raft log stores it, so the order of the variants must not change.

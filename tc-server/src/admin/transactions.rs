@@ -73,7 +73,8 @@ pub(super) async fn begin(
         return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
 
-    // Only the tenant's name is validated here. An empty one means no tenant.
+    // Check that the tenant's name is well-formed. `Peer::Anonymous` has no certificate whose tenant it would have to match. An
+    // empty name means no tenant.
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
 
     // The xid itself carries the option `strict`. A strict transaction cannot commit after Atone has failed one of its writes.

@@ -54,7 +54,8 @@ const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH 
 const UNRESERVED: &str = "AT DATE DAY DIV EPOCH ESCAPE FIRST HOUR INTERVAL LAST MICROSECOND MINUTE MOD MONTH NULLS PRECISION REGEXP \
     SECOND TIME TIMESTAMP TIMESTAMPTZ VARYING WEEK WITHOUT XOR YEAR ZONE";
 
-/// The functions and keywords whose value depends on when a statement runs.
+/// The functions and keywords whose value depends on when a statement runs. `saves` takes such a value for one that the server
+/// supplies, and not the client. That is also true of `CURRENT_SETTING`, although it is no clock.
 const CLOCKS: &str = "AGE CLOCK_TIMESTAMP CURDATE CURRENT_DATE CURRENT_SETTING CURRENT_TIME CURRENT_TIMESTAMP CURTIME LOCALTIME \
     LOCALTIMESTAMP NOW STATEMENT_TIMESTAMP SYSDATE TRANSACTION_TIMESTAMP UNIX_TIMESTAMP UTC_DATE UTC_TIME UTC_TIMESTAMP";
 
@@ -133,7 +134,8 @@ impl Conditions {
     /// SELECT * FROM b` does. The name uses "source" in a narrower sense than the rest of this module: a table with such rows.
     pub fn has_sources(&self) -> bool {
         // The table of a locking subquery counts as a source, because the write waits for its rows in the same way as for those
-        // of any other source. Only a table that is locked with SKIP LOCKED is exempt.
+        // of any other source. Only a table that is locked with SKIP LOCKED is exempt, because that subquery skips undecided
+        // rows instead of waiting for them.
         let is_source = |one: TableUse<'_>| {
             let is_claimed = one.is_locked() && one.skips_locked();
             !one.is_target() && !is_claimed

@@ -138,7 +138,8 @@ impl Entry {
                 // property.
                 reasons.extend(unlisted.statements.iter().chain(&unlisted.storage).cloned());
 
-                // An UPDATE cannot assign an identity column, so the undo could not take back a trigger's change of it.
+                // An UPDATE cannot assign an identity column, so the undo could not take back a trigger's change of it. A
+                // column of a key is left out only of this list. The commit's check, `changed_identity`, covers it too.
                 let is_in_key = |name: &str| self.table.as_ref().is_ok_and(|table| table.is_in_a_key(name));
                 for name in &postgres.identities {
                     if self.has_triggers() && !is_in_key(name) {

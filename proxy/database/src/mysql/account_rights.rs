@@ -51,7 +51,7 @@ async fn read(conn: &mut Conn, account: &Grantee, is_mariadb: bool) -> Result<Ac
     let of_grantee = "WHERE User = :user AND Host = :host";
 
     // Join each table with the grants that cover it. A global or schema grant has no table name, and its schema is a LIKE
-    // pattern.
+    // pattern. The casts to BINARY make names compare exactly, whatever the collations of the system tables.
     let query = format!(
         "SELECT TABLE_SCHEMA, TABLE_NAME, IFNULL(on_table, ''), IFNULL(on_columns, '') FROM information_schema.TABLES LEFT JOIN ( \
             SELECT _binary'%' AS db, NULL AS name, {FLAGS} AS on_table, NULL AS on_columns FROM mysql.user {of_grantee} \
@@ -84,6 +84,7 @@ async fn with_roles(
 ) -> Result<BTreeSet<Grantee>, Error> {
     let mut open = vec![account.clone()];
     let roles = if is_mariadb {
+        // Every account has the rights of the role PUBLIC. MariaDB's roles have an empty host.
         open.push(("PUBLIC".into(), String::new()));
         "SELECT Role, '' FROM mysql.roles_mapping WHERE User = ? AND Host = ?"
     } else {

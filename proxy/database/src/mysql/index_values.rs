@@ -28,7 +28,7 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     let mysql = entry.as_mysql();
 
     // `zoned` lists the table's expressions whose results may depend on the session, such as on its time zone. Only those in an
-    // index are compared. `(NULL)` stands for one that no query can evaluate.
+    // index are compared. `(NULL)` stands for one that no query can evaluate, that of a multi-valued index. It is left out.
     let indexed =
         Vec::from_iter(mysql.zoned.iter().filter(|one| one.role == Role::Indexed && one.sql != "(NULL)"));
     if indexed.is_empty() {
@@ -43,7 +43,7 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
 
     // Define the generated columns that those read. A generated column may read earlier ones, so go backwards. Each is cast to
     // its column's type, because the index has the value as that type stores it. `needed` is all the SQL so far, which is
-    // searched for a column's quoted name.
+    // searched for a column's quoted name. `char` is only the fallback for the other types, whose values stay as they are.
     let mut needed = values.concat();
     let mut generated = Vec::new();
     for (name, expression) in mysql.generated.iter().rev() {
@@ -118,7 +118,8 @@ fn typed_literal(entry: &Entry, column: &Column, value: Option<&[u8]>) -> Option
     })
 }
 
-/// The CAST type that converts a value as a column of this type does. It is `char` for any type that is not listed.
+/// The CAST type that converts a value as a column of this type does. It is `char` for any type that is not listed. Integers
+/// become `decimal(65)`, which rounds a fraction and holds signed and unsigned values alike.
 pub(super) fn cast_type(column_type: &str) -> String {
     let column_type = column_type.split(' ').next().unwrap_or_default();
     match column_type.split('(').next().unwrap_or_default() {

@@ -79,7 +79,8 @@ impl MySql {
         }
 
         // The server is new, or was refused before, so it gets the full check. An error that the server itself returns is a
-        // reason to refuse it. A broken connection only fails this probe.
+        // reason to refuse it. A broken connection only fails this probe. `check` uses only this connection and has no timeout of
+        // its own, so the last arm merely completes the match.
         let refused = match check(conn, &self.name, self.lineage, &self.catalog.schemas.0).await {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),
@@ -183,7 +184,7 @@ pub(super) async fn writable(conn: &mut Conn, name: &str) -> Result<(), BackendE
 }
 
 /// Like [`writable`], as a statement within a batch. On a read-only server it adds 1 to the largest BIGINT, and so fails with
-/// [`OUT_OF_RANGE`].
+/// [`OUT_OF_RANGE`]. A switch reads as a number or as a word, depending on the server, so `CONCAT` makes a text of it.
 pub(super) const ASSERT_WRITABLE: &str = "SELECT 9223372036854775807 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF') \
     OR CONCAT(@@global.innodb_read_only) NOT IN ('0', 'OFF'))";
 pub(super) const OUT_OF_RANGE: u16 = 1690;

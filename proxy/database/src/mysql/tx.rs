@@ -248,9 +248,9 @@ impl Tx {
         Ok(Some(found))
     }
 
-    /// Locks rows for a hold. The locks are shared unless `exclusive` is set, so that the holds of several sessions can overlap.
-    /// A hold uses SKIP LOCKED. So an exclusive one does not get a row that another hold has, and that row is free again as soon
-    /// as the other hold ends.
+    /// Locks rows for a hold. The locks are usually shared, so that the holds of several sessions can overlap. `exclusive` is for
+    /// a read with FOR SHARE, which would not skip a row with a shared lock. A hold itself uses SKIP LOCKED, so an exclusive one
+    /// leaves out a row that another hold has. It then relies on that hold, which may end sooner.
     ///
     /// Returns each query that took shared locks, with its number of rows. The hold repeats those queries to notice a session
     /// that waits for one of the rows.
@@ -367,7 +367,8 @@ impl Tx {
         Ok(found.is_some())
     }
 
-    /// Deletes a row without foreign key checks, if no row but itself references it. Returns whether it has done so.
+    /// Deletes a row without foreign key checks, if no row but itself references it. Returns whether it has done so. With
+    /// the checks on, InnoDB takes such a row for its own child, and refuses the DELETE.
     pub(crate) async fn delete_self_referencing(
         &mut self,
         entry: &Entry,

@@ -7,7 +7,8 @@
 //! An *entry* is the proxy's cached description of a table. It is still right if the version is the one at which it was last
 //! confirmed.
 //!
-//! MySQL's version query is costly, so branches share it, and skip it while `COM_STATISTICS` shows no newly opened table.
+//! MySQL's version query is costly, so concurrent callers of `schema_version` share one. A session does not call it at all while
+//! the server has opened no further table, which it learns from `COM_STATISTICS` (`link::opened_tables`).
 
 use super::{MySql, batch::batch, connect::connected};
 use crate::{Entry, catalog::schema_version::Version, pool_limits::CONNECT_TIMEOUT, primary::Server};

@@ -11,7 +11,8 @@ use super::{
 use crate::{Entry, Grant, finding::Finding};
 use atone_proxy_config::Account;
 
-/// The server's version, whether its commits are durable, and whether it offers TLS.
+/// The server's version, whether its commits are durable, and whether it offers TLS. The service account turns
+/// `synchronous_commit` on in its own sessions, so `reset_val` is read, the value with which the session has started.
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
     pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \
         WHERE name = 'synchronous_commit'), \
@@ -166,7 +167,7 @@ impl Postgres {
 }
 
 /// Checks whether the database's owner can still run `pg_dump`. The owner gets no right to read the schema `atone`, because it
-/// has the xids of undecided transactions.
+/// has the xids of undecided transactions. Whoever knows an xid can write in its transaction, or roll it back.
 async fn owners_dump(client: &tokio_postgres::Client, name: &str) -> Result<Finding, BackendError> {
     let may_read = client.query_typed_one(OWNER_READS, &[]).await.and_then(|row| row.try_get(0));
     Ok(Finding::unless(

@@ -14,6 +14,9 @@ use tokio_postgres::SimpleQueryMessage;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The parts of those statements that differ between the servers. `Syntax` explains each field.
+///
+/// Messages and barrier tokens are inserted in the client's own transaction, and so under the client's role. Every role therefore
+/// gets INSERT on those columns, and no other right. `atone.progress` has a single row, whose key is `one`.
 pub(crate) const SYNTAX: Syntax = Syntax {
     now: "(EXTRACT(epoch FROM pg_catalog.statement_timestamp()) * 1000000)::pg_catalog.int8",
     // Without COLLATE, the result would inherit the collation of the argument `'UTF8'`, whose type is `name`. No index serves

@@ -94,7 +94,8 @@ pub struct Backend {
     side: Side,
     /// Lets concurrent callers of `row_lock_waits` share one query.
     row_lock_waits: SharedQuery<Vec<(u64, u64)>>,
-    /// The user-level locks for which clients' sessions wait on the server, while they really wait for a global lock.
+    /// The user-level locks that the service account holds for sessions which wait for a global lock. Such a session blocks on
+    /// one of them, so that the server's own statement timeout or a cancel request can end its wait.
     wait_locks: wait_locks::WaitLocks,
 }
 
@@ -151,6 +152,7 @@ impl Backend {
         if backend.read_only {
             return Ok(backend);
         }
+        // The proxy works without the first three tables, so a failure to create one of them is no error.
         let finish = async {
             backend.check_xa().await?;
             backend.create_enlisted_table().await;

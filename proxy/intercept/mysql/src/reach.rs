@@ -116,7 +116,8 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
     }
     let plan = &sql.plan;
 
-    // The EXECUTE of a plain read reaches nothing, unless a view may write.
+    // The EXECUTE of a plain read reaches nothing, unless a view may write. This only saves the lookup by names below,
+    // which any other statement gets.
     let reads = executes
         && plan.facts().kind == Kind::Read
         && plan.calls_no_stored_function(link.mysql.is_mariadb())

@@ -2,9 +2,9 @@
 //!
 //! A *fence* is a special lock key that covers a whole table or database, as DDL needs. Its index name is `FENCE`, which is `*`.
 //! A transaction that already holds a key inside a fence may continue, so that it can finish. It is then exempt from every fence
-//! of the same holder in that database, including those of other tables. The holder waits for it with a *Check*, a request that
-//! waits until locks are free and takes none. Once a Check finds no transaction inside any of the holder's fences, none can
-//! enter.
+//! of the same holder in that database, including those of other tables. Otherwise it would wait for the holder while the holder
+//! waits for it. The holder does that with a *Check*, a request that waits until locks are free and takes none. Once a Check
+//! finds no transaction inside any of the holder's fences, none can enter.
 //!
 //! There are three forms, as `(table, index, value)`:
 //!

@@ -181,6 +181,7 @@ impl State {
         }
 
         // An unknown branch is recorded too. A late Register is then refused, if the transaction becomes rollback-only below.
+        // Otherwise `register` treats it as a new branch, which replaces this entry.
         let failed = tx.branches.entry(branch).or_insert_with(|| {
             Box::new(Branch {
                 resource: String::new(),

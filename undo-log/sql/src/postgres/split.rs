@@ -16,7 +16,8 @@ pub fn split(sql: &[u8], standard: bool) -> Result<Vec<Range<usize>>, Unsupporte
 
 /// Finds the statements of a query among the tokens of a lexer pass that also serves another purpose.
 ///
-/// Semicolons in an SQL-standard function body (`BEGIN ATOMIC … END`) do not split.
+/// Semicolons in an SQL-standard function body (`BEGIN ATOMIC … END`) do not split. Nor do those in parentheses, which separate
+/// the actions of a CREATE RULE. A CASE in such a body is counted because it also closes with END.
 pub struct Splitter<'a> {
     sql: &'a [u8],
     statements: Vec<Range<usize>>,

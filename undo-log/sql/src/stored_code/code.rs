@@ -313,7 +313,8 @@ impl Code {
         let names_loaded_table = |at: usize| all.is(0, "LOAD") && all.follows(at, "INTO");
         let keywords = Vec::from_iter(all.indexes().filter(|at| is_keyword(*at) && !names_loaded_table(*at)));
 
-        // `COPY table FROM` has the keyword too, but it loads a file and reads no table.
+        // `COPY table FROM` has the keyword too, but it loads a file and reads no table. `find` looks only outside parentheses,
+        // so it ignores the FROM of `COPY (SELECT … FROM t) TO`.
         let only_loads = all.is(0, "COPY") && all.find("FROM").is_some();
         if keywords.is_empty() || only_loads {
             return;
@@ -436,7 +437,7 @@ impl Code {
             insert.on_conflict.as_ref().filter(|clause| !clause.updates || clause.is_conditional);
         let target = match (skipping_clause, duplicates) {
             (None, Duplicates::Fail) => return,
-            // Only the key that ON CONFLICT names counts.
+            // Only the key that ON CONFLICT names counts. If it has no list of plain columns, the empty set stands for any key.
             (Some(clause), Duplicates::Fail) => {
                 plain_columns(scope.outline.part(&clause.target)).unwrap_or_default()
             }

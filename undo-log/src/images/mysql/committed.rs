@@ -86,6 +86,7 @@ fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) 
         }
         // MySQL's JSON has the exact type of a binary value, and an expression has another type than a BINARY or BLOB column.
         (ColumnKind::Binary, _) if context.may_make_json => ColumnUse::Sorted,
+        // A CAST cannot make an unsigned DECIMAL, so the expression is signed.
         (ColumnKind::Number, Storage::Scaled(..)) if is_unsigned => ColumnUse::Sorted,
         (ColumnKind::Number, Storage::Plain | Storage::Scaled(..)) | (ColumnKind::Binary, _) => {
             ColumnUse::Computed
@@ -138,7 +139,8 @@ fn typed_value(table: &Table, column: &ReadColumn<'_>, value: Option<&Datum>) ->
         (ColumnKind::Timestamp, _) if literal.starts_with('\'') => return None,
         (ColumnKind::Labels(_), _) => {
             // Turn the number back into its labels. `labels` ends with the type's closing parenthesis, which closes the call. The
-            // catalog escapes a label by the rules of one `sql_mode`, so only plain labels are accepted.
+            // catalog escapes a label by the rules of one `sql_mode`, so only plain labels are accepted. A `?` may stand for a
+            // character that the catalog cannot show. ELT gives NULL for the number 0, which an ENUM shows as the empty string.
             let (name, labels) = column.full_type.split_once('(')?;
             if !labels.is_ascii() || labels.contains(['\\', '?']) {
                 return None;

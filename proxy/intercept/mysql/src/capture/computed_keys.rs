@@ -186,7 +186,8 @@ pub(crate) async fn with_generated_keys(
 
     // Only some rows get numbers, as in `VALUES (NULL), (50), (NULL)`, and a given number may make the counter jump. The
     // generated ones ascend from the first. They are identified if the table has exactly `count` keys from there on that were not
-    // given.
+    // given. The key has only this column, because `auto_increment::resolve` refuses a mixed INSERT with a longer one. A `first`
+    // of 0 means that the server has reported no generated number.
     let column = table.auto_increment.ok_or_else(unverified_error)?;
     let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
     let query = mysql_images::generated_keys(table, column, first, &given, count);

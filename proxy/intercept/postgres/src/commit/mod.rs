@@ -86,8 +86,9 @@ pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
 /// Fires deferred triggers and constraints before the last reading of the row counters. Their writes belong to the branch, and
 /// their errors come before it is registered.
 ///
-/// With `always`, a counted transaction does so even if the catalog shows no deferrable triggers. Some callers pass false,
-/// because some server versions log a warning for SET CONSTRAINTS outside a block.
+/// With `always`, a counted transaction does so even if the catalog shows no deferrable triggers. The proxy's knowledge of the
+/// catalog may be a second old, so that is the safer choice. At a Sync, checked local writes and XA branches pass false, because
+/// some server versions log a warning for SET CONSTRAINTS outside a block.
 pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
     // Deferred code matters to a counted transaction, and to a branch that may have written. `may_defer` says whether the
     // database has deferrable triggers at all.

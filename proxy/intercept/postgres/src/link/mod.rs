@@ -263,6 +263,8 @@ impl Link {
             self.settings.transaction_ended();
         }
         self.drop_outdated_statements();
+
+        // `statements` may now close duplicates of shared statements. The closure tells it which names still have a portal.
         self.statements.synchronized(|name| self.portals.all().any(|(_, bind)| bind.statement == name));
     }
 

@@ -149,7 +149,8 @@ fn decode_keys(
 }
 
 /// Whether a write may change the key of an existing row. It may assign a key column, or a trigger may do so. In a table without
-/// a key, all values of a row are its key, so any update changes it.
+/// a key, all values of a row are its key, so any update changes it. An assignment to an identity column counts too, even
+/// outside the key. That is only cautious: at worst the commit checks the whole table.
 fn may_change_keys(write: &Write, entry: &Entry, table: &Table) -> bool {
     let is_key =
         |column: &String| table.key.parts.iter().any(|part| table.columns[part.column].name == *column);
@@ -164,7 +165,8 @@ fn may_change_keys(write: &Write, entry: &Entry, table: &Table) -> bool {
 
 /// A write has returned nothing relevant, but its triggers and functions may have written. If the counters have a baseline, the
 /// commit must read them. There is none only if the proxy has found that the write can change no other rows
-/// (`capture::rewritten`).
+/// (`capture::rewritten`). A write whose keys are recorded needs no such note, because its `Branch` shows that the transaction
+/// has written.
 fn rely_if_counted(writes: &mut WriteSet) {
     if writes.counters.known() {
         writes.counters.rely();

@@ -75,6 +75,8 @@ pub(crate) async fn predicted_table(
 
 /// Whether a locking read in a global transaction is expected to write nothing, and so runs without the row counters. The rule is
 /// that for a plain SELECT (`proves_read`): only a local transaction that has joined by itself, as by a tag, is spared them.
+/// Such a transaction relays its harmless reads without any count anyway. If the whole session has joined, the read is counted,
+/// which is always correct.
 pub(crate) async fn only_locks(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     // `Locking(Some(_))` is a locking read whose rows can be identified. `is_local`: only the open local transaction has joined
     // the global one, as by a tag, and not the whole session. `reached.local.writes`: a view or function that the read names is

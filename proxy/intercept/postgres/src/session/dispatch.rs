@@ -69,7 +69,8 @@ impl Session {
 
         // Wait for its rows, and for the transactions that it must follow.
         let reserved = match route {
-            // A local write on tables that no global transaction uses needs no check. It reads no other rows either.
+            // A local write needs no check if no global transaction uses its tables, and it reads no rows that need one.
+            // `pass_unenlisted` then queues it unchanged.
             Route::Write if pass_unenlisted(link, txn, reads, execution) => return Ok(Check::None),
             Route::Write | Route::LockingRead(_) | Route::Unchanged(_) => {
                 let mut reserved = reserve(link, txn, execution).await?;
@@ -197,7 +198,8 @@ impl Session {
         // Stop if an earlier message of the batch has failed.
         link.proceed()?;
 
-        // The planner may run functions that write, so the row counters must be read before the statement is planned.
+        // The planner may run functions that write, so the row counters must be read before the statement is planned. In the
+        // extended protocol the Bind plans it, so that was done when the Bind arrived.
         if execution.is_simple() {
             count_planning(link, txn, &execution.statement);
         }

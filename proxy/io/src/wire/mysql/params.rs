@@ -87,6 +87,7 @@ impl Param {
         match self {
             Self::Null => "NULL".into(),
             Self::Number(digits) => digits.clone(),
+            // The exponent makes the literal a DOUBLE. Without one, `1.5` would be a DECIMAL.
             Self::Double(number) => format!("{number:e}"),
             // Drivers also send binary data as strings. The server accepts any bytes in a parameter, but only
             // valid characters in a literal.

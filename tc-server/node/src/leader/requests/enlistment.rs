@@ -96,7 +96,8 @@ impl Leader {
     /// Grants or renews a lease. The answer lists the tables unless the holder has `seen` their version. A renewal without news
     /// waits briefly for some, so that a new table reaches the holder at once.
     ///
-    /// `busy` are the enlisted tables on which the holder still runs unchecked writes. Such a renewal does not wait.
+    /// `busy` are the enlisted tables on which the holder still runs unchecked writes. Such a renewal does not wait, so that the
+    /// holder can send the next one as soon as those writes have ended. A global write may be waiting for that.
     async fn lease(&self, LeaseRequest { resource, holder, seen, busy }: LeaseRequest) -> Answer {
         let mut changed = self.leases.changes();
         let waits = busy.is_empty();

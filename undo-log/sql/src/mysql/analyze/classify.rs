@@ -95,7 +95,8 @@ fn unsupported(what: impl Into<String>) -> Class {
 }
 
 impl Class {
-    /// Classifies one statement. A trailing semicolon is allowed, a second statement is not.
+    /// Classifies one statement. A trailing semicolon is allowed, a second statement is not. Neither is a version comment,
+    /// because only the server knows whether it runs the comment's contents.
     pub fn of(outline: &Outline<'_>, mode: SqlMode) -> Self {
         let statement = match outline.statements() {
             [] if !outline.has_version_comment() => return Self::Empty,
@@ -246,6 +247,7 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
         [value] if value.len() == 1 => value.spelling(0).to_ascii_uppercase(),
         _ => return expression(),
     };
+    // Only `Class::Set` is checked for what its expressions read and call. So a SET of autocommit must have no query or call.
     if tokens.has("SELECT") || names_in(tokens.sql(), mode).is_none_or(|names| !names.called.is_empty()) {
         return unsupported(
             "SET autocommit together with a query or a function call (use two SET statements)",

@@ -26,7 +26,8 @@ const SIDE_EFFECTS: &str = "NEXTVAL SETVAL GET_LOCK RELEASE_LOCK";
 
 /// Each SELECT and TABLE of a statement. `None` if some may be missing.
 fn queries<'o>(outline: &'o Outline<'_>) -> Option<Vec<&'o Block>> {
-    // The token list may omit the elements of a list after its first `LISTED`, and those may be subqueries.
+    // The token list may omit the elements of a list after its first `LISTED`, and those may be subqueries. An omitted one
+    // differs from a kept one only in its literals. A statement with `LISTED` blocks or more may have such a list.
     let blocks = outline.blocks().ok().filter(|blocks| blocks.len() < LISTED)?;
     Some(blocks.iter().filter(|block| matches!(block.verb, Verb::Select | Verb::Table)).collect())
 }
@@ -59,7 +60,8 @@ impl<'a> Selection<'a> {
         self.tables.as_ref().map(|tables| tables.iter())
     }
 
-    /// The text with a locking clause in every query block. `by_table` says that the server has `FOR SHARE OF`.
+    /// The text with a locking clause in every query block. `by_table` says that the server has `FOR SHARE OF`. A block
+    /// with something that cannot be locked, such as JSON_TABLE or a system table, then names only its other tables.
     pub fn locked(&self, by_table: bool) -> String {
         let Some((outline, blocks)) = self.queries() else { return self.sql.to_owned() };
         let Range { start, end } = outline.cursor().bytes();

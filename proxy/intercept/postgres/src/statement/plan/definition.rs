@@ -98,7 +98,8 @@ impl Definition {
 }
 
 /// Whether the statement may truncate, drop or alter tables. A new rule, trigger or index counts as altering its table. DDL with
-/// CONCURRENTLY is excluded: it commits by itself, so a check at the commit would be too late.
+/// CONCURRENTLY is excluded: it commits by itself, so a check at the commit would be too late. It does its waiting before it
+/// runs, in the queue for DDL (`Need::Turn`).
 fn takes_tables(text: &str) -> bool {
     let sql = text.as_bytes();
 
