@@ -103,6 +103,12 @@ async fn what_cannot_be_rolled_back_is_refused(setup: &mut Setup, session: &mut 
         fails(session, "DO 'BEGIN UPDATE t SET v = 0; COMMIT; END'", "invalid transaction termination").await;
     } else {
         fails(session, "LOAD DATA LOCAL INFILE 'rows' INTO TABLE unsafe", "shop.unsafe").await;
+        for join in [
+            "UPDATE unsafe u JOIN t ON t.id = u.id SET u.id = 9",
+            "DELETE u FROM t JOIN unsafe u ON t.id = u.id",
+        ] {
+            fails(session, join, "shop.unsafe").await;
+        }
         fails(session, "CALL commits()", "XAER_RMFAIL").await;
     }
     run(session, "SELECT atone_commit()").await;

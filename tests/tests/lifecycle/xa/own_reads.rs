@@ -32,6 +32,7 @@ const CASES: [(&str, &[&str], &[&str]); 4] = [
             "SELECT sum_of_t()",
             "SELECT sum_of_t() AS updated_at",
             "SELECT sum_of_t() AS deleted, 'inserted'",
+            "SELECT sum_of_t(), 'delete' FROM tag",
         ],
         &["SELECT v FROM t WHERE id = 2"],
     ),

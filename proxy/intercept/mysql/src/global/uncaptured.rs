@@ -12,7 +12,7 @@ use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahe
 use crate::{
     capture::read_inserts,
     link::{Command, Diagnostics, End, Link, NO_ROWS},
-    plan::{Plan, no_plan_error},
+    plan::{Plan, is_join_target, no_plan_error},
     reach::reach_by,
     settings::Settings,
     sql_prepare::stays_within,
@@ -114,19 +114,18 @@ pub(crate) async fn run_uncaptured(
     relay_and_prepare(link, tx, command, branch).await
 }
 
-/// Fails if the statement's target table has no transactions. XA could not roll back a write to it. Only a `target` is
-/// examined. What a multi-table write, a trigger or a routine writes to such a table is neither refused here nor rolled back.
+/// Fails if one of the statement's target tables has no transactions. XA could not roll back a write to it. What a trigger or a
+/// routine writes to such a table is neither refused here nor rolled back.
 async fn refuse_non_transactional(link: &Link, plan: &Plan, settings: &Settings) -> Result<(), ClientError> {
-    let Some(TableName { schema, name }) = target(plan) else { return Ok(()) };
-    let Some(schema) = schema.as_ref().or(settings.schema.as_ref()) else { return Ok(()) };
-    match link.mysql.table(schema, &name).await {
-        Ok(Some(entry)) if entry.non_transactional => {
+    for TableName { schema, name } in targets(plan) {
+        let Some(schema) = schema.as_ref().or(settings.schema.as_ref()) else { continue };
+        let entry = link.mysql.table(schema, &name).await.map_err(|error| no_plan_error(error.into()))?;
+        if let Some(entry) = entry.filter(|entry| entry.non_transactional) {
             let why = entry.protectable().err().unwrap_or_default();
-            Err(ClientError::table(&entry.name, &why))
+            return Err(ClientError::table(&entry.name, &why));
         }
-        Ok(_) => Ok(()),
-        Err(error) => Err(no_plan_error(error.into())),
     }
+    Ok(())
 }
 
 /// Runs an autocommit statement in the XA transaction that the proxy has begun for it, and then phase one.
@@ -154,7 +153,15 @@ async fn relay_and_prepare(
     commit_relayed(link, tx, Some(branch), diagnostics, &relayed, None, end).await
 }
 
-/// The table of a LOAD, or of a write that names only one.
-fn target(plan: &Plan) -> Option<TableName> {
-    if plan.starts_with(&["LOAD"]) { plan.loaded_table() } else { plan.sole_target().cloned() }
+/// The tables that the text of a write or a LOAD may name as its targets.
+fn targets(plan: &Plan) -> Vec<TableName> {
+    if plan.starts_with(&["LOAD"]) {
+        return Vec::from_iter(plan.loaded_table());
+    }
+    let Ok(write) = plan.write() else { return Vec::from_iter(plan.sole_target().cloned()) };
+    let Some(join) = &write.join else { return vec![write.table.clone()] };
+
+    // The proxy does not know the columns of a table without transactions.
+    let written = join.sources.iter().filter(|source| is_join_target(write, source, None));
+    written.map(|source| source.name.clone()).collect()
 }

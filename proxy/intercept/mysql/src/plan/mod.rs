@@ -72,7 +72,7 @@ pub(crate) use method::{Method, PreparedQuery, RunPlan, Target};
 pub(crate) use planner::{Calls, Keyed, NoPlan, Planner, Scope, no_plan_error};
 pub(crate) use read_tables::{query_of_compared_columns, query_of_list};
 pub(crate) use reads::Prediction;
-pub(crate) use reservation::{QueryNames, Reservation};
+pub(crate) use reservation::{QueryNames, Reservation, is_join_target};
 pub(crate) use row_effect::RowEffect;
 pub(crate) use sql::{Plans, Sql};
 pub(crate) use statement_plan::{LASTING, Plan};

@@ -122,7 +122,7 @@ impl<C: Catalog> Planner<'_, C> {
 
             // In a join, only the tables that the write changes count.
             let is_written = match (source, &entry.table) {
-                (Some(source), Ok(whole)) => is_target(write, source, whole),
+                (Some(source), Ok(whole)) => is_join_target(write, source, Some(whole)),
                 (None, _) | (_, Err(_)) => true,
             };
             if is_written {
@@ -165,12 +165,15 @@ impl<C: Catalog> Planner<'_, C> {
 /// Whether a multi-table write changes this table of its join.
 ///
 /// It does if a DELETE lists the table, or if an UPDATE assigns one of its columns. A column with a qualifier, as in
-/// `SET o.n = 1`, belongs to the table with that alias. One without belongs to any table that has a column of that name.
-fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
+/// `SET o.n = 1`, belongs to the table with that alias. One without belongs to any table that has a column of that name. It
+/// may belong to a `table` whose definition is unknown, too.
+pub(crate) fn is_join_target(write: &Write, source: &Source, table: Option<&Table>) -> bool {
     let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
     let mut assigned = write.assigned.iter().zip(&write.qualifiers);
     write.join.iter().flat_map(|join| &join.deleted).any(is_named)
         || assigned.any(|(column, qualifier)| {
-            qualifier.as_ref().map_or_else(|| table.column(column).is_some(), is_named)
+            qualifier
+                .as_ref()
+                .map_or_else(|| table.is_none_or(|table| table.column(column).is_some()), is_named)
         })
 }

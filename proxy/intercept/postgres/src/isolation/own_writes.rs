@@ -112,9 +112,12 @@ pub(crate) fn may_read_own_writes(statement: &Statement) -> bool {
     match statement.class() {
         Class::Read => traits.is_plain_read,
         Class::Locking(_) => true,
-        // A statement whose writes only the row counters reveal, such as a call, counts as a read. It is left out only if it
-        // names a write, and has the whole word for which `results::missed_rows` checks it afterwards.
-        Class::Counted(_) => !(traits.names_write && traits.may_change_existing_rows),
+        // A statement whose writes only the row counters reveal, such as a call, counts as a read. One that is no query is left
+        // out if it names a write, and has the whole word for which `results::missed_rows` checks it afterwards.
+        Class::Counted(_) => {
+            let is_query = traits.is_plain_read || statement.starts_with(&["SELECT"]);
+            is_query || !(traits.names_write && traits.may_change_existing_rows)
+        }
         // A global transaction runs two such statements that have a query, because their objects end with the session:
         // `DECLARE … WITH HOLD` and `CREATE TEMPORARY TABLE … AS`.
         Class::Unsupported(_) => statement.starts_with(&["DECLARE", "CREATE"]),
