@@ -36,6 +36,8 @@ pub async fn check_save(
     // an undo. A writer that is in none of the answer's lists has committed.
     let decisions =
         check.await_decisions(writers.clone(), NextStep::ReadWithRowLocks, Instant::now(), limit).await?;
+    // A committed writer is forgotten too, so it fails a write only once. The client may take the values of its next write from
+    // another source than the stale read.
     let decided = writers.iter().copied().filter(|writer| !decisions.undecided.contains(writer));
     stale_rows.forget_writers(reader, &Vec::from_iter(decided));
 

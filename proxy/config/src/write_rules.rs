@@ -189,9 +189,11 @@ impl WriteRules {
             || self.excludes_as_sequence_table(table)
     }
 
-    /// PostgreSQL: whether `exclude_sequence_tables` covers `schema.table`. Only the name `hibernate_sequences` counts here.
-    /// Hibernate otherwise uses real sequences on PostgreSQL, so another table with the same columns may hold numbers that must
-    /// have no gaps.
+    /// Whether `exclude_sequence_tables` covers `schema.table` by its name alone. That is so only for `hibernate_sequences` on
+    /// PostgreSQL. Other sequence tables are recognized by their definitions, in `Entry::is_sequence_table`.
+    ///
+    /// On MySQL, Hibernate's columns, such as `next_val`, are enough to mark one. On PostgreSQL, Hibernate normally uses real
+    /// sequences, so a table with those columns and another name may hold invoice numbers, which must have no gaps.
     pub fn excludes_as_sequence_table(&self, table: &str) -> bool {
         self.is_postgres && self.excludes_sequence_tables && Self::names("hibernate_sequences", table)
     }

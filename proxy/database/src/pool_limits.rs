@@ -39,8 +39,8 @@ impl PoolLimits {
             limits.finishers = (limits.holds / 2).max(1);
             limits.holds = (limits.holds - limits.finishers).max(1);
         }
-        // One connection keeps the user-level locks for which clients' sessions wait (`service::wait_locks`). It also comes out
-        // of the holds' share.
+        // A session that waits for a global lock can do so on the server, by asking for a user-level lock that the service
+        // account holds (`service::wait_locks`). One connection keeps all of those locks. It also comes out of the holds' share.
         limits.holds = (limits.holds - 1).max(1);
         limits
     }

@@ -14,7 +14,8 @@ pub(crate) async fn missing_grants(name: &str, account: &Account) -> Result<Vec<
     }
 }
 
-/// What must change in the database's backups before the proxy's first start, if anything.
+/// What must change in the database's backups before the proxy's first start, if anything. This concerns only PostgreSQL, where
+/// the `pg_dump` of an owner who may not read the new schema `atone` would fail.
 pub(crate) async fn backup_note(name: &str, account: &Account) -> Result<Option<String>, BackendError> {
     if account.dialect == Dialect::MySql {
         return Ok(None);

@@ -53,8 +53,8 @@ pub enum Refusal {
         /// The rollback reason, or empty.
         reason: String,
     },
-    /// Another transaction holds a key. No lock was taken. The text omits the end of its xid, which would let the
-    /// reader decide it.
+    /// Another transaction holds a key. No lock was taken. The text shows only the start of the holder's xid, because a client
+    /// that knew the whole xid could commit or roll back that transaction.
     #[error("{}.{} ({}) is locked by global transaction {} ({holder_status}{}{blocked}){}", key.table(), key.index(), key.shown(), holder.prefix(), if .blocked.is_empty() { "" } else { ": " }, describe_cycle(.deadlock))]
     Conflict {
         /// The key.
@@ -66,7 +66,8 @@ pub enum Refusal {
         /// The wait-for cycle, starting with the caller. Empty unless this is a deadlock.
         deadlock: Vec<String>,
         /// A remark on the holder, usually empty. It says why the holder's rollback is blocked, as far as the caller may know. Or
-        /// it says that the holder is idle, or is another kind of writer.
+        /// it says that the holder is idle, or that it locks the whole table because one of the two transactions writes through
+        /// Seata's client library and the other through a proxy.
         blocked: Box<str>,
     },
     /// A branch failed, so the transaction can only be rolled back.

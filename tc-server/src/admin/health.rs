@@ -46,7 +46,7 @@ pub(super) async fn health(
         blocked: node.as_ref().map(|node| node.read(|state| state.blocked_rollbacks().count())),
         ..Default::default()
     };
-    // The health check needs no token, but names do.
+    // Anyone gets the fields above. The rest names transactions, proxies and problems, so it needs a token that may view those.
     if !principal.may_view() {
         return (code, Json(body)).into_response();
     }

@@ -31,7 +31,8 @@ impl MySql {
     }
 
     /// Makes the cluster of `now` the owner. `before` is the owner that the caller has read, if there was one. Returns false, and
-    /// changes nothing, if the row has changed or was refreshed meanwhile.
+    /// changes nothing, if the row has another owner by now, or was refreshed within `EXPIRY`. A cluster that an operator has
+    /// rebuilt from the owner need not wait for that time (`expiry`).
     pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, .. } = now;
         let (mut conn, _) = self.write_connection().await?;
@@ -58,7 +59,8 @@ impl MySql {
         let LogPosition { cluster, entry, run, since, .. } = now;
 
         // A proxy that reaches no leader writes a date `LEADERLESS_LAG_S` in the past, so a newer date shows that another proxy
-        // reaches one. The row must change in either case, or the server would report no match.
+        // reaches one. `look_for_peers` reads that, to tell whether only this proxy has lost the leader. The row must change in
+        // either case, or the server would report no match.
         let seen = match self.primary.has_leader() {
             true => "NOW(6)".to_owned(),
             false => format!(

@@ -8,8 +8,9 @@
 //! privileges unless its author is trusted (`super::owners`). The catalog stores an expression as the text of a node tree, which
 //! has parts like `:funcid 1234` and `:vartype 23`. Regular expressions extract the OIDs from that text.
 
-/// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
-/// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.
+/// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Two kinds certainly do not: immutable
+/// functions (`provolatile = 'i'`) that are built in or compiled, and the stable (`'s'`) built-in functions for dates and times.
+/// Being built in is not enough, because `query_to_xml`, for example, runs any query that it is given.
 macro_rules! is_code {
     () => {
         "NOT ((p.oid < 16384 OR p.prolang IN (12, 13)) AND (p.provolatile = 'i' OR p.provolatile = 's' AND p.oid < 16384 \

@@ -71,7 +71,8 @@ const TYPE_KEYWORDS: [(&str, &str); 11] = [
 
 /// Returns three arrays of OIDs for the relations `$1`:
 ///
-/// 1. The tables themselves, where an index stands for its table, and the tables that store their rows as column values.
+/// 1. The tables themselves, where an index stands for its table, and each table with a column whose type contains the row type
+///    of one of them. `types` finds those by following `pg_depend` through arrays, domains and composite types.
 /// 2. The tables whose foreign keys reference a table of the first array.
 /// 3. The tables that a foreign key of a table in the first array references.
 const RELATED: &str = "WITH RECURSIVE named AS (SELECT c.oid, c.reltype FROM unnest($1) r LEFT JOIN pg_index i ON i.indexrelid = r \

@@ -5,7 +5,7 @@
 //!
 //! # Floors
 //!
-//! A module imports only from the floors below its own.
+//! A module imports only from the floors below its own, which are those with higher numbers. Modules joined by `+` count as one.
 //!
 //! 1. `account_rights`, `batched_undo`, `before_images`, `committed`, `expressions`, `inspect`, `references`, `rehearsal`, `search`, `undo_log`: the reads and writes that callers request.
 //! 2. `tx`, `index_values`, `doctor`: a transaction of the service account; the values of expression indexes; the checks of an installation.
@@ -183,9 +183,10 @@ impl Postgres {
             lineage
         };
 
-        // `pin` stores the identity in the database, so that all proxies go on using it after a reset of the server's statistics.
-        // The stored identity is `identity.name`. `identity.current` is what the identity query gives at present, and is accepted
-        // as an `alias` of the same server.
+        // The identity includes the time at which the server's statistics were last reset, because a crash resets them. An
+        // operator can reset them too, so `pin` stores the identity in the database, and all proxies go on using that one. The
+        // stored identity is `identity.name`. `identity.current` is what the identity query gives at present, and is accepted as
+        // an `alias` of the same server.
         let identity = identity_query.identify(&client).await.map_err(database)?;
         if !account.read_only {
             identity.pin(&client, name).await;

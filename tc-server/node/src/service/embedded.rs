@@ -75,7 +75,8 @@ impl EmbeddedLeader for Session {
         let ProxyStream { leader, id, tenant, .. } = &*self.stream;
 
         // A *pipelined* begin does not wait for the Raft log: it is accepted at once, and only queued. Over gRPC a second answer
-        // says that it is logged. That answer matters only where another node can become the leader.
+        // says that it is logged. That answer matters only where another node can become the leader. An embedded coordinator
+        // cannot join a cluster, so the answer is left out here.
         if leader.accept_begin(tenant, request).is_some() {
             return Started::Answered(Answer::Accepted);
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 impl From<Origin> for wire::Origin {
     fn from(origin: Origin) -> Self {
+        // The proxy's name is not sent. It arrives empty, and the coordinator fills it in.
         let Origin { account, client, proxy: _, connection, statements, statement_count, traceparent } =
             origin;
         Self { account, client, connection, statements, statement_count, traceparent }

@@ -49,8 +49,8 @@ pub enum PeerRequest {
     Leave,
     /// No node sends this. It keeps the numbers of the later variants.
     Unused,
-    /// The last committed index that each node has acknowledged, by node id. It exposes a node that was restored from an old
-    /// backup.
+    /// The last committed index that each node has acknowledged, by node id. The leader sends it to all others. A node that later
+    /// starts with a shorter log than it has acknowledged has lost data, as by a restore from an old backup.
     Acknowledged(BTreeMap<u64, u64>),
     /// A client's request to the HTTP API.
     Api(ApiRequest),

@@ -24,10 +24,12 @@ pub fn prepares_read(sql: &[u8]) -> bool {
 /// The names that this SQL may prepare, anywhere in it. None if it may prepare any name.
 pub fn prepared_names(sql: &[u8]) -> Option<Vec<String>> {
     let mut names = Vec::new();
-    // Collect the names under both values of `standard_conforming_strings`. The body of a DO may prepare any name.
+    // Collect the names under both values of `standard_conforming_strings`. The body of a DO may prepare any name. That command
+    // is followed by a string or by LANGUAGE, unlike the DO of `ON CONFLICT`.
     for standard in [true, false] {
         let list = match token_list(sql, standard) {
             Ok(list) => list,
+            // The text is too long or too deeply nested for the proxy, but the server may run it.
             Err(error) if error.is_limit() => return None,
             // The server does not run SQL that cannot be lexed.
             Err(_) => continue,

@@ -3,10 +3,12 @@
 //! The statement's text gives a key only if it has a plain value for each of the key's columns. It does not give an index on
 //! `lower(email)` or on a generated column, a key such as `CURRENT_DATE`, or a key of which an UPDATE assigns one part.
 //!
-//! The proxy wants those keys in advance, to wait for their global locks before the write takes its row locks. The query has two
-//! layers. The inner one (`values_query`) evaluates the client's expressions. The outer one (`wrapping`) gives the values their
-//! columns' types, computes the generated columns, and selects the result as a row image with its collation weights. A string's
-//! *weight* is the bytes by which its collation compares it, so equal strings get the same lock key.
+//! The proxy wants those keys in advance, to wait for their global locks before the write takes its row locks. That wait only
+//! avoids errors, so keys may be left out: the write's rows are checked for global locks after it has run.
+//!
+//! The query has two layers. The inner one (`values_query`) evaluates the client's expressions. The outer one (`wrapping`) gives
+//! the values their columns' types, computes the generated columns, and selects the result as a row image with its collation
+//! weights. A string's *weight* is the bytes by which its collation compares it, so equal strings get the same lock key.
 //!
 //! A `RestrictedQuery` is client SQL that was checked and rewritten so that the service account may run it. A `Derived` that is
 //! `Locked::WithRow` is a unique index on generated columns or expressions. A *marker* holds the place of one of the statement's
@@ -57,8 +59,8 @@ struct OuterLayer {
 
 impl ProposedKeys {
     /// Builds the query for a write. `whole` is its table, with all stored columns. `generated` are its generated columns in
-    /// their order, each with its expression. `None` if the statement's text gives all keys that it may change, or if its values
-    /// cannot be evaluated twice.
+    /// their order, each with its expression. `None` if the statement's text gives all keys that it may change. It is also `None`
+    /// for a write with a join or WITH, and if `RestrictedQuery` does not allow the expressions.
     pub fn of(
         sql: &str,
         mode: SqlMode,

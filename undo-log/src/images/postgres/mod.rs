@@ -1,8 +1,8 @@
 //! PostgreSQL: the binary row format, image queries and lock keys.
 //!
-//! Capture differs from MySQL's. Each write gets a RETURNING clause that reports its target table and each
-//! row in binary format. Before images are read on another connection, which still sees the old rows. So the
-//! analysis only finds one position in the text, and the server confirms the rest.
+//! Capture differs from MySQL's. Each write gets a RETURNING clause that reports its target table and each row in binary format.
+//! Before images are read on another connection, which still sees the old rows. So the proxy need not work out from a write's
+//! text which rows it changes. It only has to find the place for RETURNING, and the server then reports the table and the rows.
 
 mod arrays;
 mod binary;

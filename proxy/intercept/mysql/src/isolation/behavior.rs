@@ -31,7 +31,8 @@ use std::collections::BTreeSet;
 /// Functions that would see the proxy's own queries if the statement itself called them in a second run.
 const DIAGNOSTICS: [&str; 2] = ["row_count", "found_rows"];
 
-/// What a statement may do. The default is the behavior of an unknown statement.
+/// What a statement may do. The default is the behavior of an unknown statement: it has the trace `AnyLocks`, may search any row
+/// of any table, and cannot run again.
 #[derive(Default)]
 pub(crate) struct Behavior {
     trace: Trace,

@@ -293,7 +293,8 @@ pub(crate) struct Reading {
     pub writes: bool,
     /// The read may be repeated.
     pub repeats: bool,
-    /// It cannot be repeated, or would lock the rows that an undo needs. So it also waits for the writers before it runs.
+    /// The read also waits for the writers before it runs. That is set if its effects could not be taken back, or if it would
+    /// lock the rows that an undo needs, as at SERIALIZABLE.
     pub waits_first: bool,
     /// The isolation level of its transaction.
     pub level: NamedLevel,

@@ -6,6 +6,7 @@
 //! in another schema.
 //!
 //! A plan's `reads` has the names of the tables that the statement may read, also through the code of its views and functions.
+//! Its `has_later_snapshots` says that a routine reads some of the rows, perhaps in a later snapshot than the statement's.
 //! `any_table()` is the list of names that stands for every table. `since` is the moment before the statement's snapshot.
 //!
 //! The result is a `TableUses`. Its *restricted* uses are the tables that the catalog has resolved, each with the statement's
@@ -40,8 +41,8 @@ const TABLE: &str = "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_
 pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
     let may_run_query = match statement.class() {
         Class::Read | Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
-        // DDL and statements that cannot be parsed read rows only if they run a query. One that may write rows does, such as
-        // `CREATE TABLE … AS`.
+        // DDL and statements that cannot be parsed read rows only if they run a query. A statement that may write rows counts as
+        // running one, as `CREATE TABLE … AS` does.
         Class::Unsupported(_) => {
             statement.gives_rows()
                 || statement.plan.traits.kind_may_write_rows
@@ -113,6 +114,7 @@ pub(super) async fn executed_with_all_reads(
     execute: &Statement,
 ) -> Option<Execution> {
     let executed = link.executed_by(execute)?;
+    // One parenthesis opens the arguments, so a second one may be a call, as in `EXECUTE p(f())`.
     let may_call_in_argument = execute.plan.traits.has_second_parenthesis;
     if may_call_in_argument {
         return None;
@@ -192,6 +194,7 @@ async fn uses_on_search_path(
         return Ok(None);
     }
     let rows = rows_read(link, txn, execution).await?;
+    // An entry of `namesakes` without a name stands for all tables.
     let are_all_named =
         rows.unresolved.is_empty() && rows.namesakes.iter().all(|namesakes| namesakes.name.is_some());
     Ok(if are_all_named { Some(Arc::new(rows)) } else { None })

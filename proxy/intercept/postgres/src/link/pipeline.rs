@@ -69,7 +69,7 @@ pub(crate) struct Pipeline {
     out: Vec<u8>,
     /// For each queued message, the reply that it expects and what to do with that.
     awaited: VecDeque<(Expected, ReplyAction)>,
-    /// The most captured rows to keep. `None`: all.
+    /// The most captured rows to keep. It is set only for a statement outside a global transaction. `None`: all.
     pub max_captured: Option<usize>,
     /// Messages have been sent since the last Sync.
     unsynced: bool,
@@ -311,8 +311,8 @@ impl Pipeline {
         }
     }
 
-    /// Sends the queue and reads the replies up to the first error. The client's part is appended to `reply`, and is forwarded early
-    /// only if it cannot need retracting.
+    /// Sends the queue and reads the replies up to the first error. The client's part is appended to `reply`, and is forwarded
+    /// early if it cannot need retracting, or if it exceeds `retractable_limit`.
     pub(crate) async fn run(
         &mut self,
         server: &mut ServerConnection,
@@ -432,6 +432,7 @@ impl Pipeline {
                 && replies.held_bytes() > check_at
             {
                 if Box::pin(check.lets_rows_pass()).await {
+                    // If the read has only one snapshot and has returned a row, this check covers its remaining rows too.
                     replies.release_held(check.has_one_snapshot);
                     flushes_now = true;
                 }

@@ -119,7 +119,8 @@ pub(crate) async fn record_results(
         };
 
         // `compare_counts` has handled all tables but the system catalogs. Their changes pass only if they concern temporary
-        // tables.
+        // tables, which need no undo. Otherwise the client gets an error. `commit_refused` notes that a check before a commit has
+        // failed: a COMMIT that the error keeps from running must still end the transaction.
         if let Err(stop) = Box::pin(temporary_tables::prove(link, &in_catalogs)).await {
             link.recovery.commit_refused();
             missed_rows::fail_check(link, txn, last_complete, stop).await?;
@@ -381,7 +382,8 @@ async fn confirm_table(
         // Nothing was predicted, so it ran with the row counters.
         match rows.first() {
             Some(row) => txn.targets.note_written(&statement.tables()[0], row.target),
-            // It has returned no row, but its triggers may still have written. Only the counters can show that.
+            // It has returned no row, but its triggers may still have written. Only the counters can show that, so `rely` makes
+            // the commit read them.
             None => txn.writes.counters.rely(),
         }
         return Ok(());

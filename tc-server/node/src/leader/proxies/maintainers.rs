@@ -1,10 +1,10 @@
 //! Names the proxy that does the work which concerns a whole database, while global transactions use it.
 //!
+//! That proxy is the database's *maintainer*. It runs the frequent probes of the primary and the sweeps of the undo table, so
+//! that the others need not. Without a maintainer, each proxy does what its own use of the database needs.
+//!
 //! Proxies stand in for each other only if they have the same tenant and the same address for the database. Another address may
 //! lead to another server, and another tenant's transactions cannot be looked up.
-//!
-//! That proxy is the database's *maintainer*. It runs the frequent probes of the primary and the sweeps of the undo table, so
-//! that the others need not.
 
 use super::health::Fitness;
 use super::{Proxies, SessionId};
@@ -37,8 +37,8 @@ impl Proxies {
                 let Some(database) = self.databases.get(name) else { continue };
                 let is_used = database.used_at.is_some_and(|at| now - at < KEPT_FOR);
 
-                // `views` has one entry for each proxy of the database, and a single proxy knows by itself whether that is in
-                // use. `admits` says that this proxy is at the primary.
+                // `views` has one entry for each proxy of the database. A sole proxy is not named as the maintainer, because it
+                // knows by itself whether the database is in use. `admits` says that this proxy is at the primary.
                 if is_used && database.views.len() > 1 && database.admits(*id) {
                     let rank = (session.health.fitness(name), served.maintainer != Maintainer::This, *id);
                     groups.entry((name, &session.tenant, &served.address)).or_default().push(rank);
