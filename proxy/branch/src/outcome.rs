@@ -1,4 +1,8 @@
-//! Maps a commit error to its `outcome` metric label.
+//! Maps the error of a branch's local commit to its `outcome` metric label.
+//!
+//! `Decided` counts the branches whose global transaction has ended or can no longer commit. `Unprotected` counts those that
+//! Atone has refused, mostly because it could not capture or undo them. After `Lost`, the branch has certainly not committed,
+//! while after `InDoubt` that is unknown.
 
 use crate::commit_error::CommitError;
 use atone_protocol::{Refusal, TxStatus};

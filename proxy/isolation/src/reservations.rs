@@ -171,7 +171,8 @@ impl Reservations {
         progress
     }
 
-    /// Makes the next request for these keys wait for their global locks, even if they are reserved already.
+    /// Makes the next request for these keys wait for their global locks, even if they are reserved already. A reservation is
+    /// only a place in a queue, and another transaction's cascade or trigger may have changed the row in spite of it.
     pub fn request_again(&mut self, locks: &Locks) {
         self.kept.locks.subtract(locks);
         self.expected.locks.subtract(locks);
@@ -326,8 +327,9 @@ impl Reservations {
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {
             self.kept.locks.extend(&locked);
 
-            // If the statements have locked exactly what they expected, their tickets stay, and `note_granted` has a new leader
-            // told of them as holds. Otherwise one new hold replaces them.
+            // If the statements have locked exactly what they expected, their tickets stay. `note_granted` records that these
+            // wait in no queue any more, so that after an election they are sent to the new leader as holds. If the keys differ,
+            // one new hold replaces the tickets.
             if locked == expected.locks {
                 self.coordinator.note_granted(&expected.tickets);
                 self.kept.tickets.append(&mut expected.tickets);

@@ -187,10 +187,11 @@ impl UndecidedRows {
     }
 
     /// Whether rows may have been undone after the mark `since` in a table with this name, of any schema. The changes of all
-    /// transactions count, except counter updates, which `Changes::Storable` leaves out.
+    /// transactions count, except updates of declared counters, whose values are expected to move anyway (`Changes::Storable`).
     ///
-    /// Without a view no undo can be ruled out, so the answer is true. The statement has failed already, and true only gives its
-    /// client an error that it will retry.
+    /// It is called when MariaDB has failed a statement because a row has changed since its snapshot. If an undo may be that
+    /// change, the client gets an error that it will retry instead. So a wrong `true` is harmless, and that is the answer without
+    /// a view.
     pub async fn may_have_undone_table(&self, name: &str, since: Moment) -> bool {
         self.catch_up().await;
         let window = Window::since(since);

@@ -24,6 +24,8 @@ use std::{
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
+/// The warning below an orphan's rows. The key that has signed an undo record is kept with its branch at the coordinator, which
+/// no longer has that branch.
 const UNVERIFIED: &str = "The signatures of these undo records cannot be checked any more, and any account that can write may have \
     inserted one. Read the rows before you undo them.";
 

@@ -286,7 +286,8 @@ pub enum Request {
     /// Records *failed writes*, which are statements that Atone has failed. Each keeps its transaction from committing until it
     /// is repeated.
     WritesFailed(WritesFailed),
-    /// Records the undecided transactions whose rows a global transaction has read.
+    /// Records the undecided transactions whose rows a global transaction has read, so that its commit waits for their decisions.
+    /// Only the proxies of release 0.7.0 send it. Later ones return committed data instead.
     Depend(Dependencies),
     /// Like `Depend`, for firm dependencies: the transaction cannot commit while such a writer is undecided. The commit waits
     /// this many milliseconds for them.

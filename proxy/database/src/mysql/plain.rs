@@ -30,7 +30,8 @@ fn is_among(word: &str, list: &str) -> bool {
     list.split_ascii_whitespace().any(|listed| listed.eq_ignore_ascii_case(word))
 }
 
-/// The definition with the contents of its version comments as ordinary words. Strings may change too, and are not looked at.
+/// The definition with the contents of its version comments as ordinary words. This also removes `/*` and `*/` from within
+/// strings. That is harmless, because the caller ignores the contents of strings.
 fn without_comment_marks(created: &str) -> String {
     let mut parts = created.split("/*");
     let mut text = parts.next().unwrap_or_default().to_owned();
@@ -101,7 +102,8 @@ pub(super) fn unlisted_property(created: &str) -> Option<String> {
     None
 }
 
-/// Why a table is refused on MariaDB, if a hash or a virtual column reads one of its stored generated columns of a long type.
+/// Why a table is refused on MariaDB, if a hash index or a virtual column reads one of its stored generated columns of a long
+/// type.
 ///
 /// To delete a row, the server computes such a column into a buffer that the next INSERT then uses too. That INSERT stores a mix of both
 /// values, and an undo often deletes one row and inserts another.

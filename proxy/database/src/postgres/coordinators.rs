@@ -40,7 +40,8 @@ impl Postgres {
     }
 
     /// Records the cluster of `now` as the owner, and returns whether it did. `before` is the owner that the caller has read, or
-    /// `None` if there was no row. Nothing changes if the row names another owner by now, or was refreshed meanwhile.
+    /// `None` if there was no row. Nothing changes if the row names another owner by now, or was refreshed within `expiry`. That
+    /// is `EXPIRY`, or zero for a cluster that an operator has rebuilt from the owner, which may take over at once.
     pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let insert = format!(
             "INSERT INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, $1, $2, $3, now()) \
@@ -62,7 +63,8 @@ impl Postgres {
 
     /// Refreshes the row with the owner's log position. Returns false if this cluster is not the owner.
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
-        // A proxy that reaches no leader dates the row back. So a newer date shows that another proxy does reach one.
+        // A proxy that reaches no leader still keeps the row from expiring, but writes a time `LEADERLESS_LAG_S` in the past,
+        // unless the stored one is later. So a more recent time shows that another proxy does reach a leader.
         let seen = match self.primary.has_leader() {
             true => "now()".to_owned(),
             false => format!("greatest(seen, now() - interval '{LEADERLESS_LAG_S} s')"),

@@ -35,7 +35,13 @@ use tokio_postgres::types::Type;
 ///   true, and only makes the server evaluate an expression. A generated column has a second condition, which compares its
 ///   recomputed value with the stored one.
 /// * The third column says whether the condition must run on the stored row, and not on the image. An image has neither generated
-///   columns nor a partition.
+///   columns, system columns (`attnum < 0`) nor a partition. The branch has not committed yet, so the stored row that the service
+///   account sees is still the old one.
+///
+/// A partition's inherited checks and indexes (`coninhcount`, `pg_inherits`) are left out, because those of `$1` cover its rows.
+/// So are an index that writes do not update yet (`indisready`) and a CHECK that is NOT ENFORCED. `to_jsonb` reads `conenforced`
+/// without an error on the releases before 18, which lack that column. `record_send` compares two values by their bytes, so that
+/// NULL equals NULL.
 const CONDITIONS: &str = "SELECT e.name, CASE WHEN tree.oid = $1 THEN e.fails \
         ELSE format('CASE WHEN tableoid = %s THEN %s END', tree.oid, e.fails) END, tree.oid <> $1 OR e.needs_row \
     FROM tree CROSS JOIN LATERAL ( \

@@ -1,6 +1,7 @@
 //! Runs the SQL for the proxy's own tables, which is nearly the same in both dialects. Results are text.
 //!
-//! `Side` says whether the database is MySQL or PostgreSQL. `Syntax` has the fragments of SQL that differ between the two.
+//! `Side` says whether the database is MySQL or PostgreSQL. `Syntax` has the fragments of SQL that differ between the two. The
+//! *identity* of the primary is a text that changes with a restart or failover, after which the server may have lost writes.
 
 use super::{Backend, Side};
 use crate::{BackendError, mysql, own_tables::Syntax, postgres};
@@ -73,7 +74,8 @@ impl Backend {
         Ok(!self.select::<1>(&query).await?.0.is_empty())
     }
 
-    /// Creates a table unless it exists.
+    /// Creates a table unless it exists. On PostgreSQL that fails if a publication would include the table, since a subscriber
+    /// that lacks it would stop replicating. The setting `allow_publication` permits it anyway.
     pub(super) async fn create_table(&self, table: &str, create: &str) -> Result<(), BackendError> {
         if self.has_table(table).await? {
             return Ok(());

@@ -60,9 +60,10 @@ fn hash(lineage: Lineage, branch: BranchId, more: &[u8]) -> u128 {
 /// The prepared transaction that a statement of a global transaction waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blocker {
-    /// A branch of the same global transaction.
+    /// A branch of the same global transaction. That keeps its lock until the decision, so the caller fails the statement at
+    /// once.
     Own,
-    /// Another one, or the server does not tell which.
+    /// Another one, or the server does not tell which. The caller lets the statement wait, up to a time limit.
     Other,
 }
 
@@ -128,7 +129,7 @@ impl Backend {
 
     /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction. `began` is when the
     /// connection's statement started. A cached result from before then is ignored, because it may show the wait of the previous
-    /// statement.
+    /// statement. The answer is then `None`, and the caller, which polls, learns of the wait later.
     #[dyn_future]
     pub async fn prepared_blocker(
         &self,
@@ -148,8 +149,9 @@ impl Backend {
         Ok(Some(if locks.iter().any(is_own) { Blocker::Own } else { Blocker::Other }))
     }
 
-    /// Like [`Self::prepared_blocker`]: the other global transactions whose prepared branches the connection waits for. A lock that
-    /// several of them may hold is left out.
+    /// Like [`Self::prepared_blocker`]: the other global transactions whose prepared branches the connection waits for. The
+    /// search for deadlocks uses them. A lock that several of them may hold is left out, since a wrong guess could show a cycle
+    /// that does not exist.
     #[dyn_future]
     pub async fn prepared_holders(
         &self,

@@ -1,4 +1,8 @@
 //! Turns Seata's resource ids, lock keys and labels into Atone's.
+//!
+//! Seata is another coordinator of distributed transactions, whose client libraries can use Atone in its place. Its *resource id*
+//! says where a branch runs. That is a database's JDBC URL, or the name of a *TCC action*, which is an application's methods to
+//! try, confirm and cancel some work.
 
 use crate::leader::SEATA_PREFIX;
 use atone_protocol::LockKey;
@@ -44,8 +48,8 @@ fn without_secrets(url: &str) -> String {
                 _ => &[';'],
             };
 
-            // A value in braces, such as `password={a;b}`, may contain the separator. The search for its end starts at the brace
-            // that closes it.
+            // A value in braces, such as `password={a;b}`, may contain the separator. So the search for its end starts at the
+            // URL's last closing brace. That may drop later parameters too.
             let braces = if value.starts_with('{') { value.rfind('}').unwrap_or(value.len()) } else { 0 };
             rest = value[braces..].find(ends).map_or("", |end| &value[braces + end..]);
         }
@@ -70,8 +74,8 @@ fn without_secrets(url: &str) -> String {
     clean
 }
 
-/// Parses a list of tables with primary keys, such as `stock:1,2;line:7_1`, which is two rows of `stock` and one of `line`. Seata
-/// does not escape values, so a value that contains a separator locks each of its parts.
+/// Parses a list of tables with primary keys, such as `stock:1,2;line:7_1`, which is two rows of `stock` and one of `line`, whose
+/// key has two columns. Seata does not escape values, so a value that contains a separator locks each of its parts.
 pub(crate) fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
     let mut keys = Vec::new();
     let mut table = String::new();

@@ -138,12 +138,13 @@ impl Transaction {
         !newer.any(|other| other.status.is_open() && other.at_origin().is_some_and(|origin| origin != own))
     }
 
-    /// The time at which this finished transaction is reduced to its outcome, if that is earlier than usual. `finished` is the
-    /// number of finished transactions that are retained outside the encoded archive.
+    /// The time at which this finished transaction is reduced to its outcome, if that is earlier than usual. Usually it first
+    /// moves to the *archive*, which keeps older transactions in a compact encoding. `finished` is the number of finished
+    /// transactions that have not moved there yet.
     ///
     /// A commit of only Seata's branches can go early, because it has no statements or sessions to show to operators. A
-    /// transaction of a *tenant*, a group of proxies that see only their own transactions, stays. An outcome does not record the
-    /// tenant.
+    /// transaction of a *tenant*, a group of proxies that see only their own transactions, stays, because an outcome does not
+    /// record to which tenant it belongs.
     pub(super) fn early_expiry(&self, finished: usize, now: Millis) -> Option<Millis> {
         let only_seata =
             !self.branches.is_empty() && self.branches.values().all(|branch| branch.seata().is_some());

@@ -94,6 +94,7 @@ impl TableUse<'_> {
     pub(super) fn conflicting_rows(&self, insert: &Insert, table: &Table) -> Option<Predicate> {
         let values = InsertedValues::of(self.conditions.scope(), insert)?;
         // A key that the statement leaves to the server, such as an auto-increment id, meets no row that the client has loaded.
+        // So only the keys that it lists in full count. If there is none, the result is the cautious `None`.
         let is_listed =
             |key: &&Key| key.parts.iter().all(|part| values.position(table, part.column).is_some());
         let keys = Vec::from_iter(table.unique_keys().filter(is_listed));

@@ -71,7 +71,7 @@ pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
 /// The names of the copies that a trigger writes. A written table is a copy if any trigger of `own`, not only this one, does more
 /// to it than insert. For example, an INSERT trigger maintains a copy if the DELETE trigger deletes from the same table.
 ///
-/// A copy is right after a rollback only if the undo fires all of the triggers that maintain it.
+/// A rollback leaves a copy correct only if the undo fires all of the triggers that maintain it.
 pub(super) fn maintained_copies<'a>(
     entry: &'a Entry,
     own: &'a Table,
@@ -114,7 +114,8 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
             return None;
         }
 
-        // The keys of a table that cannot be described are not known. A duplicate there blocks the undo, and changes nothing.
+        // If the table cannot be described, its keys are not known, and the write is accepted. At worst a duplicate there blocks
+        // the rollback until an operator resolves it. It cannot leave wrong rows.
         let history = context.tables.get(&*name)?.table.as_ref().ok()?;
         let columns = columns.as_ref().unwrap_or(&history.insert_order);
 

@@ -83,18 +83,20 @@ async fn capture_insert(
 ) -> Result<Ran, WriteError> {
     let plan = job.plan;
 
-    // Find the keys. The server evaluates those that are expressions.
+    // Find the keys. The server evaluates those that are expressions. In the same round trip, `first_queries_with_image` begins
+    // the transaction of an autocommit write, and checks that no temporary table hides the table.
     let results = first_queries_with_image(link, &[&plan.entry], job, plan.key_queries()).await?;
     let keys = resolved_keys(plan, table, results)?;
 
-    // An INSERT has no image query, which would have taken the table's metadata lock by now.
+    // `locked` is the time since which the table's metadata lock has kept DDL out. The commit's check for DDL uses it. An INSERT
+    // has no image query that would have taken that lock by now, so the time is unknown.
     branch.specific.last_statement.locked = None;
 
     // The rows have no images yet, so only their number counts towards the branch's limits.
     refuse_too_large(&link.resource, branch, plan.inserted.len(), 0)?;
 
-    // If a row has a computed key already, the INSERT should fail as a duplicate. If it succeeds, the keys were computed wrongly,
-    // and `read_inserted` fails below.
+    // If the table already has a row at one of the computed keys, the INSERT should fail as a duplicate. If it succeeds, the keys
+    // were computed wrongly, and `read_inserted` fails below.
     let were_keys_taken = keys_are_taken(&mut link.server, table, plan, &keys).await?;
 
     let generates_keys = auto_increment::generated(&keys) > 0;
@@ -194,7 +196,8 @@ async fn capture_update_or_delete(
     }
     verify_matched_rows(link, job, captured.len(), &ran.ok).await?;
 
-    // Add its rows to the branch. The branch also notes whether an UPDATE assigns a column on either side of a foreign key.
+    // Add its rows to the branch. The branch also notes whether an UPDATE assigns a column on either side of a foreign key. Its
+    // lock keys then depend on the after images, so phase one must read those before it registers.
     if moving.is_some() {
         // The query for the moved rows would clear the write's warnings and ROW_COUNT().
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);

@@ -100,8 +100,8 @@ fn by_insert(
 
 /// Runs the lookups, several in one round trip, and returns all rows that they find. It also resolves the `Inserted` changes.
 ///
-/// With `counts_opens`, the branch also gets the server's count of opened tables. DDL closes its table, so an unchanged count
-/// shows the commit that no DDL has run.
+/// With `counts_opens`, the branch also gets the server's count of opened tables. After DDL, the server must open the table
+/// again, which raises that count. So if it is unchanged, the commit knows that no DDL has run.
 ///
 /// With `checks_step`, the first round trip also reads `auto_increment_increment`, the distance between generated keys. It may
 /// have changed just before an INSERT began. The branch's `steps` are the values from which the proxy has computed such keys. If
@@ -170,7 +170,8 @@ pub(crate) async fn read_after_images(
     counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
     // Collect the rows that have an image already, by table. A deleted row and the old key of a moved one are read too, because a
-    // later write may have put a row there. A row of a table without a key cannot be read again.
+    // later write may have put a row there. A table without a key is left out. Its rows cannot be looked up and need no after
+    // images, because each change there adds or removes a whole row.
     let mut wanted: BTreeMap<usize, Vec<&Captured>> = BTreeMap::new();
     let mut want = |table: usize, row| wanted.entry(table).or_default().push(row);
     let keyed = |change: &&Change| !branch.description(change.table()).is_some_and(Table::is_keyless);

@@ -63,7 +63,8 @@ pub(crate) async fn read_in_global(
     let allowed = planner.check_calls(statement.plan().names(), &[]).await;
     match allowed.map_err(no_plan_error) {
         Ok(Calls::MayWriteExcluded) => Box::pin(relay_call(link, tx, statement)).await?,
-        // An XA branch keeps its row locks until the decision, so it needs no global ones.
+        // An XA branch keeps its row locks until the decision, so it needs no global ones. With `mode = "auto"`, an open XA
+        // transaction may still commit at once as an ordinary branch, so the next arm takes them.
         Ok(Calls::OnlyRead)
             if locks && link.resource.backend.mode() == Mode::Xa && link.server.xa().is_some() =>
         {
@@ -132,7 +133,8 @@ async fn lock_and_read(
 }
 
 /// Runs a locking read that names tables which cannot be protected, for example because they have no key. `keyless` has their
-/// names. Their rows get no global locks. The read is refused if it reaches any other table.
+/// names. Their rows get no global locks. The read is refused if it reaches any other table. In a `Reach`, the tables that a read
+/// locks count as `written`.
 async fn read_unprotected(
     link: &mut Link,
     tx: &mut Transaction,
@@ -220,7 +222,8 @@ async fn return_rows(
         };
     }
 
-    // In autocommit, save the read's warnings and run phase one. Unless an OK packet has ended the rows, warnings are assumed.
+    // In autocommit, save the read's warnings and run phase one. Its COMMIT would clear them. The query for them is skipped only
+    // if an OK packet has ended the rows and counts none.
     let has_ok = !relayed.failed() && link.server.deprecates_eof();
     let warned = !has_ok || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
     let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, warned).await?;

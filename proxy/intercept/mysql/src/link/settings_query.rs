@@ -16,8 +16,9 @@ use super::{
 use crate::settings::{SETTINGS_QUERY, Settings};
 use atone_sql::mysql::sql::hex;
 
-/// Computes [`Settings::fingerprint`], the settings as one text, on the server. `hidden_code!` adds the settings under which a
-/// statement runs stored code that the proxy would not find.
+/// Computes [`Settings::fingerprint`], the settings as one text, on the server. `hidden_code!` adds the names of any settings
+/// that the session uses to run routines or triggers where the proxy does not look for them. An example is MariaDB's `path`, with
+/// which a call may mean a routine of another schema.
 const FINGERPRINT_SQL: &str = concat!(
     "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
     IFNULL(@@character_set_results, ''), ",

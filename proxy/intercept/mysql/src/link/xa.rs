@@ -18,7 +18,8 @@ impl OpenXa {
         match (prepare, mariadb) {
             (false, _) => format!("XA END {name}; XA COMMIT {name} ONE PHASE; "),
             (true, false) => format!("XA END {name}; XA PREPARE {name}; "),
-            // Without this, MariaDB keeps the transaction in the session until that ends.
+            // The prepared transaction must leave the session, so that the client can go on and the service account can finish
+            // it. MariaDB detaches it only under `pseudo_slave_mode`, and would otherwise keep it until the session ends.
             (true, true) => {
                 format!("XA END {name}; SET STATEMENT pseudo_slave_mode = 1 FOR XA PREPARE {name}; ")
             }

@@ -2,9 +2,11 @@
 //! commits.
 //!
 //! This is the path of a plain write to one table, whose keys are known or are read in its own round trip. Any other write is
-//! checked *by table*: `super::unparsed` relays it, and then looks which undecided rows of its tables it has touched. The
-//! *entries* of a write are what the write set records of it (`super::entries`). Settings are *predicted* if they come from a
-//! cache, and the server has yet to confirm them.
+//! checked *by table*: `super::unparsed` relays it, and then looks which undecided rows of its tables it has touched. With
+//! `Treat::AsOneWrite` it may rewrite the text as that of a single write, and with `Treat::AsOpaque` it may not.
+//!
+//! The *entries* of a write are the keys or tables that must be checked for its sake (`super::entries`). `tx.writes` keeps them
+//! until then. Settings are *predicted* if they come from a cache, and the server has yet to confirm them.
 //!
 //! `Attempt::Repeat` asks the caller to run the write again. `Rerun` is the budget for that, and `rerun.stop()` rules it out for
 //! a write whose effects a rollback would not all take back.

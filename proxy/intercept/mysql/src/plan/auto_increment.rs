@@ -14,8 +14,9 @@ use atone_undo_log::images::mysql::MySqlColumn;
 /// The key of a row to insert. `None` stands for the part that the server generates.
 pub(crate) type Key = Vec<Option<String>>;
 
-/// Returns the distance between generated keys. It is read for each INSERT, because Galera changes it in every session when a node joins
-/// or leaves.
+/// Returns the distance between generated keys. It is read for each INSERT, because Galera changes it in every session when a
+/// node joins or leaves. The CAST keeps the session's character set from changing the digits, and the LIMIT overrides its
+/// `sql_select_limit`.
 pub(crate) const STEP_QUERY: &str = "SELECT CAST(@@auto_increment_increment AS BINARY) LIMIT 1";
 
 /// Returns the key of each row, with the computed values filled in. `results` has the value of each of the plan's key
@@ -54,8 +55,8 @@ pub(crate) fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) 
         plan.inserted.iter().map(|row| row.iter().map(part).collect()).collect();
     let rows = rows?;
 
-    // With `VALUES (NULL), (50), (NULL)`, the generated numbers must be looked up after the INSERT. The proxy does that only for
-    // a key of one column.
+    // In `VALUES (NULL), (50), (NULL)`, the given number may make the server's counter jump. So the generated numbers cannot be
+    // computed from the first one, and must be looked up after the INSERT. The proxy does that only for a key of one column.
     if mixes(&rows) && table.key.parts.len() > 1 {
         return Err("the INSERT mixes given and generated values of the auto-increment part of its key; give all or none"
             .into());

@@ -116,7 +116,9 @@ pub(super) async fn pin_new_snapshot(
 
 /// Reads a row of one of a read's tables, so that the transaction certainly has its snapshot.
 async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading) -> Result<(), End> {
-    // Only a read of a transactional table takes the snapshot, and a temporary table of that name would not.
+    // Only a read of a transactional table takes the snapshot. If a temporary table hides that table, the query reads the wrong
+    // one, so the snapshot does not count as taken. Nothing is done for a read that reaches tables which it does not name, as
+    // through a view. It cannot use before images anyway.
     let Some(table) = reading.rows.transactional_tables().next() else { return Ok(()) };
     if !reading.rows.rows.are_all_named() {
         return Ok(());
@@ -241,7 +243,7 @@ impl ImageRead<'_> {
         read: &CommittedRead<'_>,
         deadline: Instant,
     ) -> Result<(), Unanswered> {
-        // Pin a snapshot during which the read's undecided rows stay the same.
+        // Pin a snapshot during which the read's undecided rows stay the same. `guess` fails once the deadline has passed.
         let (guess, rewritten) = loop {
             let guess = read.guess(deadline).await?;
             let rewritten = self.rewritten_text(link, tx, &guess).await?;
@@ -447,16 +449,18 @@ fn rewrite<'r>(
     let conditions = sql.plan.conditions().ok_or(NoImages::FORM)?;
     let outline = sql.plan.outline().map_err(|_| NoImages::FORM)?;
 
-    // A derived table's BIGINT column compares with a string or a fraction less exactly than the table's own. So find out whether
-    // all values are safe: those of this run, and the literals that the template keeps because they are not certainly operands.
+    // The server compares a derived table's BIGINT column with a string or a fraction as a double, which has only 15 exact
+    // digits. The table's own column would be compared as an integer. So find out whether that makes no difference for any value
+    // of the read. Its values are those of this run, and the literals that the template has `kept` in its text.
     let tokens = outline.cursor();
     let kept = tokens.indexes().filter(|at| matches!(tokens.kind(*at), Some(Kind::Number | Kind::String)));
     let has_exact_values = sql.has_template()
         && reading.rows.literals.iter().all(|literal| compares_exactly(literal))
         && kept.map(|at| tokens.one(at).text()).all(compares_exactly);
 
-    // `committed_rows` needs two more facts: whether the read may use a JSON function or MEMBER OF, and whether the session pads
-    // CHAR values.
+    // Two more things could show that a column was replaced, so `committed_rows` must know of them. A JSON function or MEMBER OF
+    // sees the exact type of a binary value, which the replacement changes. And a session may expect CHAR values with their
+    // padding, which an image lacks.
     let names_json =
         |at: usize| tokens.lower_name(at).is_some_and(|name| name.starts_with("json") || name == "member");
     let may_make_json = tokens.indexes().any(names_json);

@@ -21,7 +21,8 @@ use atone_proxy_isolation::ddl_queue::{Mentioned, keys_to_await};
 use atone_sql::postgres::quote;
 use std::{collections::BTreeSet, time::Instant};
 
-/// Returns a row if the session has a lock on one of the tables in the lines of `$1`.
+/// Returns a row if the session has a lock on one of the tables in the lines of `$1`. A lock on a partition counts for its root
+/// table.
 const HAS_LOCK: &str = "SELECT 1 FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = coalesce(pg_catalog.pg_partition_root(l.relation), l.relation) \
     JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE l.pid = pg_catalog.pg_backend_pid() \
     AND pg_catalog.concat(n.nspname, '.', c.relname) = ANY (pg_catalog.string_to_array($1, E'\\n'))";
@@ -89,8 +90,10 @@ async fn await_tables(
         }
     }
 
-    // A transaction that has a lock on a closed table is ahead of the DDL, and must not wait for it. Only one that is older than
-    // the closure (`was_closed_during`) can be ahead. Such a one always counts as ahead of a closure of the whole database.
+    // A transaction that has a lock on a closed table is ahead of the DDL, and must not wait for it, or each would wait for the
+    // other. Any closed table counts, also one that this statement does not use. Only a transaction that is older than the
+    // closure (`was_closed_during`) can be ahead. If the whole database is closed, there is no table to look up, so every older
+    // transaction is assumed to have such a lock.
     let mut has_lock = false;
     if tables.iter().any(|table| table.was_closed_during(txn.binding.activity())) {
         let closed = Vec::from_iter(link.resource.ddl.closed.list().into_keys()).join("\n");
@@ -119,8 +122,8 @@ async fn await_tables(
     Ok(())
 }
 
-/// Whether a name in the statement means the closed table. One with its schema is taken to. The client's session resolves any
-/// other.
+/// Whether a name in the statement means the closed table. A name that is written with the table's schema always counts. Any
+/// other is looked up in the client's session, since its `search_path` decides.
 async fn is_meant(
     link: &mut Link,
     txn: &mut Transaction,

@@ -42,12 +42,16 @@ pub(crate) async fn on_parse(
         return Ok(());
     }
 
-    // The Parse can be withheld only if its Bind, its Execute and the Sync have arrived with it.
+    // `withhold_parse` saves the server from analysing a tagged text whose rewritten form is still prepared. The Parse then gets
+    // its reply only with the Execute. So its Bind, its Execute and the Sync must have arrived with it, which shows that the
+    // client is not waiting for that reply first.
     if NextExecute::ends_batch_after_parse(link.client.arrived()) && link.withhold_parse(parsed) {
         return Ok(());
     }
 
-    // Record the statement, and whether it follows an Execute of the same batch. Then queue its Parse.
+    // Record the statement, and queue its Parse. If it follows an Execute of the same batch, a failed commit drops its reply. The
+    // client will then prepare it again, so the proxy must know to close it. A text that is not UTF-8 cannot be rewritten, and is
+    // forwarded as it is.
     link.statements.parse_sent(name, statement, link.batch.has_executed());
     match statement.class() {
         _ if !statement.is_utf8() => link.pipeline.pass(&message.frame, Expected::Parse),
@@ -172,8 +176,9 @@ pub(crate) fn needs_translation(link: &Link, about: &Subject, body: &[u8]) -> bo
     }
 }
 
-/// `Some` if the statement can be shared. It has the xid tag and the trace from the statement's comments, which the handle must
-/// keep.
+/// `Some` if the statement can be shared. It has what the handle must keep of the statement's comments: the xid tag, and the
+/// `traceparent` of distributed tracing, if there is one. Nothing is shared after an error in the batch or transaction
+/// (`can_run`).
 fn shareable(link: &Link, parsed: &Parsed) -> Option<Comments> {
     let statement = &parsed.statement;
     if !link.statements.may_share(&parsed.name) || !link.can_run() || !statement.has_removable_tag() {

@@ -60,7 +60,9 @@ impl Leader {
                 let tx = state.transaction(xid)?;
                 let Branch { status, reason, kind, .. } = tx.branch(branch)?;
 
-                // A saga step whose action has succeeded stays registered until its saga is decided. For the operator it is done.
+                // A *saga* is a series of calls to services, with a branch for each step. A step whose call has succeeded
+                // (`acted`) stays registered until the saga is decided, because a rollback must compensate it. For the operator
+                // it is done.
                 let acted = tx.decision.is_none() && matches!(kind, Kind::Saga { acted: true, .. });
                 Some(Resolved {
                     status: tx.status(),
@@ -85,8 +87,8 @@ impl Leader {
     fn why_not_gone(&self, xid: Xid, branch: BranchId) -> Option<String> {
         self.with(|state, memory| {
             let tx = state.transaction(xid)?;
-            // A blocked XA branch may be given up even while its database is served. It is no longer prepared, so that leaves
-            // nothing behind.
+            // A blocked XA branch may be given up even while its database is served. It is blocked because someone has committed
+            // its prepared transaction outside Atone. So giving it up leaves no such transaction and no locks in the database.
             let pending = |b: &&Branch| b.kind != Kind::Xa || b.status != BranchStatus::Blocked;
             let target = TaskTarget::of(tx, tx.branch(branch).filter(pending)?);
             let resource = &target.resource;

@@ -36,12 +36,14 @@ pub(super) fn is_volatile(tokens: Cursor<'_>, at: usize) -> bool {
     calls(tokens, at, RANDOM) || calls(tokens, at, STATEFUL) || advances_sequence(tokens, at)
 }
 
-/// Whether this token makes an expression non-deterministic, other than by being a variable.
+/// Whether this token makes an expression non-deterministic, other than by being a variable. `SELECT` and `TABLE` begin a
+/// subquery, whose rows other sessions may change.
 pub(super) fn is_unstable(tokens: Cursor<'_>, at: usize) -> bool {
     tokens.is(at, "SELECT TABLE") || is_clock(tokens, at) || is_volatile(tokens, at)
 }
 
-/// Whether an expression gives the same result twice in a row.
+/// Whether an expression certainly gives the same result twice in a row. A call of a function that is not a known built-in one
+/// rules that out. The empty text adds no further names to the known ones.
 pub(super) fn is_stable(tokens: Cursor<'_>) -> bool {
     let may_vary = |at: usize| tokens.kind(at) == Some(Kind::Variable) || is_unstable(tokens, at);
     !tokens.indexes().any(may_vary) && super::functions::unknown_calls(tokens, "").next().is_none()

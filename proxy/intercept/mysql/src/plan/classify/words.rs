@@ -23,7 +23,9 @@ use std::ops::Range;
 const READS: [&str; 11] =
     ["SELECT", "SHOW", "DESC", "DESCRIBE", "HELP", "KILL", "VALUES", "TABLE", "DO", "PREPARE", "DEALLOCATE"];
 
-/// First words of statements that matter only if the transaction has written.
+/// First words of statements that need no check for global locks themselves, apart from the forms of CREATE that `inspection`
+/// singles out. They matter only if the transaction has written. Most of them then commit it, as GRANT does implicitly, so its
+/// writes must be checked first.
 const RELEVANT_AFTER_WRITES: [&str; 15] = [
     "COMMIT",
     "ROLLBACK",
@@ -59,7 +61,8 @@ pub(crate) enum Inspection {
     Full,
 }
 
-/// The functions whose result or effect would show that a write has run twice.
+/// The functions whose result or effect would show that a write has run twice. Some are parts of names: `NEXT` finds NEXTVAL and
+/// NEXT VALUE, and `_LOCK` finds GET_LOCK and RELEASE_LOCK.
 const STATEFUL: [&[u8]; 6] = [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b"ROW_COUNT", b"FOUND_ROWS"];
 
 /// The results of the byte scans that the session needs for every statement. A scan may match inside a name, and also inside a

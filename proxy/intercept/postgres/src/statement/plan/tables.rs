@@ -3,10 +3,10 @@
 //! What a name means depends on the session, so a plan keeps these parts for a few sets of tables. Each set is identified by its
 //! catalog entries. The catalog makes a new entry whenever it reads a definition again, so after DDL the old parts are never found.
 //!
-//! Four parts come from `Plan::expected_rows`, which is what the text of a write or locking read says of the rows that it will
-//! lock. The session uses them to find those rows before the statement runs, so that it can wait for their global locks. They are
-//! `None` for any other statement. A table's `layout` describes its rows in binary form, and is `None` if they cannot be
-//! captured.
+//! The parts `key_sources`, `key_query`, `proposed_rows` and `matching_rows` come from `Plan::expected_rows`, which is what the
+//! text of a write or locking read says of the rows that it will lock. The session uses them to find those rows before the
+//! statement runs, so that it can wait for their global locks. They are `None` for any other statement. A table's `layout`
+//! describes its rows in binary form, and is `None` if they cannot be captured.
 
 use super::{Plan, Plans};
 use atone_proxy_database::Entry;
@@ -200,8 +200,8 @@ fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
     // `contained` is set if the write reaches only its own table, provided that these names are columns of it.
     let (Ok(table), Some(names)) = (entry.restorable(), &write.contained) else { return false };
     // The row that a write replaces is found by its key, so the key must stay. In a table without a key, the whole row is the
-    // key, so any UPDATE or assignment changes it. `auto_increment` is a column that is GENERATED ALWAYS AS IDENTITY, which must
-    // stay too.
+    // key, so any UPDATE or assignment changes it. `auto_increment` is a column that is GENERATED ALWAYS AS IDENTITY. It must
+    // stay too, because no UPDATE could write its old value back.
     let may_move_rows = if table.is_keyless() {
         write.verb == Verb::Update || !write.assigned.is_empty()
     } else {

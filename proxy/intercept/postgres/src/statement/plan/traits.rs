@@ -83,7 +83,8 @@ pub(crate) struct Traits {
     /// By its first words, the statement is of a kind that may write rows. Callers use it to tell which `Unsupported` statements
     /// may do so, such as `CREATE TABLE … AS`. It holds for any `SELECT` too, which may call a function.
     pub(crate) kind_may_write_rows: bool,
-    /// The statement may update or delete rows. This matters for a statement whose tables are not known.
+    /// The statement may update or delete rows. This serves statements whose tables are not known. It is always false for a
+    /// `Write`, whose verb tells that.
     pub(crate) may_change_existing_rows: bool,
     /// The statement has one of the words that begin a write, if only as a part of a name such as `updated_at`.
     pub(crate) names_write: bool,
@@ -102,7 +103,7 @@ pub(crate) struct Traits {
     pub(crate) reaches_other_server: bool,
     /// The statement may advance a sequence or change a setting, so that a second run would show.
     pub(crate) changes_session_state: bool,
-    /// The statement may insert into `atone.undo_log`.
+    /// The statement may insert into `atone.undo_log`, which a client must not do.
     pub(crate) inserts_undo_row: bool,
     /// The column in the RETURNING clause of a write, if the clause has nothing else.
     pub(crate) returned_column: Option<String>,
