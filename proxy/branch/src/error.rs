@@ -191,8 +191,8 @@ impl ClientError {
     /// The service account could not query the database.
     pub fn backend(error: &BackendError) -> Self {
         match error {
-            // The first two lie in the table, so a retry would not help. The service account cannot compute its unique indexes,
-            // or cannot run its owner's code safely.
+            // The first two errors come from the table's definition, so a retry would not help. The service account cannot
+            // compute the table's unique indexes, or cannot safely run the code of its owner.
             BackendError::Uncomputed(..) => Self::unsupported(&Unsupported::new(error.to_string())),
             BackendError::OwnerCode(..) => Self::new(ErrorKind::Unsupported, error.to_string()),
             BackendError::Database { .. }
@@ -335,7 +335,8 @@ impl ClientError {
         }
     }
 
-    /// A `read_committed` read saw undecided data. `repeated`: it was read again as often as allowed.
+    /// A `read_committed` read has seen a change that was undone since, or may have seen only one of two branches that have
+    /// committed together. `repeated`: it was read again as often as allowed.
     pub fn undone(setting: &str, repeated: bool) -> Self {
         let reason =
             if repeated { "on every attempt" } else { "and this local transaction cannot read them again" };
@@ -538,8 +539,9 @@ impl ClientError {
 
     /// The error for a lock conflict; `None` for any other refusal.
     ///
-    /// Like the databases' own lock errors, it does not quote the row's key. A statement can wait for a row that its account may not
-    /// read: through a foreign key, a trigger or a policy, or because its whole table is checked.
+    /// Like the databases' own lock errors, it does not quote the row's key. A statement can wait for a row that its account may
+    /// not read: through a foreign key, a trigger or a policy, or because its whole table is checked. The key of a *fence*, a
+    /// lock on a whole table, has no row's values and is quoted.
     fn conflict(refusal: &Refusal, advice: &str) -> Option<Self> {
         let Refusal::Conflict { deadlock, holder_status, key, .. } = refusal else { return None };
         let mut refusal = refusal.clone();

@@ -83,7 +83,7 @@ pub struct Database {
     /// How long after its first branch a transaction delays reads at `read_committed`, before they use its before images.
     read_wait_ms: Option<u32>,
     /// Whether a global transaction that has not chosen for itself is strict. It is by default. A strict transaction cannot
-    /// commit after Atone has failed one of its writes.
+    /// commit after Atone has failed one of its writes, unless the application repeats that write.
     strict: Option<bool>,
     /// Columns that global transactions add to without waiting for each other.
     #[serde(default, rename = "counter")]
@@ -106,8 +106,9 @@ pub struct Database {
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
     #[serde(default)]
     pub trusted_owners: Vec<String>,
-    /// PostgreSQL: this key accepts only `true`, and has no effect. The service account's statements on another role's table
-    /// always run as that role, unless it is in `trusted_owners`.
+    /// PostgreSQL: this key has no effect. It accepts only `true`, so that a file with the former, unsafe value `false` is
+    /// refused and does not silently change its meaning. The service account's statements on another role's table always run as
+    /// that role, unless it is in `trusted_owners`.
     always_run_as_owner: Option<AlwaysRunAsOwner>,
     /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
     #[serde(default)]
@@ -489,7 +490,8 @@ impl Database {
         match (in_url, &self.password_file, &self.password_env) {
             (password, None, None) => Ok(password.unwrap_or_default().to_owned()),
             (None, Some(file), None) => read_password(file),
-            // The error does not show the variable's name, because people put the password itself there by mistake.
+            // The name may also be written as `$NAME` or `${NAME}`. The error does not show it, because people put the password
+            // itself there by mistake.
             (None, None, Some(name)) => environment(name.trim_matches(['$', '{', '}']))
                 .ok_or_else(|| "password_env: the environment variable that it names is not set".into()),
             _ => {

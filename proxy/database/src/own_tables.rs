@@ -35,7 +35,8 @@ pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 /// One part of an undo record: xid, branch id, status, part count and bytes.
 pub(crate) type RecordPart = (String, u64, String, u16, Vec<u8>);
 
-/// A statement reads the undo record of another transaction only if that has at most this many parts.
+/// A statement reads the undo record of another transaction only if that has at most this many parts. For a larger record it gets
+/// no bytes, and so does not learn the images.
 pub(crate) const MAX_PEEKED_PARTS: u16 = 8;
 
 /// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.

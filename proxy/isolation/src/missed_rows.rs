@@ -136,7 +136,7 @@ impl MissCheck {
 
     /// A cheap test of whether `uses_old_snapshot` is needed. `mark` is from before the transaction's snapshot, which may be
     /// older than the statement. Returns whether an undo since then may concern the statement: one of a row with one of its keys,
-    /// or of a column in its conditions.
+    /// or of a column in its conditions. If `mark` is the check's own, the check afterwards covers that whole time anyway.
     ///
     /// Without a view, both lookups give `None`, which counts as yes. The view need not be current here, since the check
     /// afterwards covers every undo that it does not have yet.
@@ -160,6 +160,7 @@ impl MissCheck {
             return false;
         }
         match self.uses.hidden(undecided, constants, self.xid, mark, &mut BTreeSet::new()).await {
+            // Writers that are still undecided are left to the check after the statement.
             Met::Nobody | Met::Writers(_) => false,
             Met::Undone(_) | Met::Unknown(_) => true,
         }

@@ -148,7 +148,8 @@ impl TableUses {
         Self { tables: uses.into_iter().map(used).collect(), ..Self::default() }
     }
 
-    /// Describes a statement that may use any row of the tables in `reach`, which are those that it may write.
+    /// Describes a statement that may use any row of the tables in `reach`. For a read, the field `written` has the tables that
+    /// it may read.
     pub fn whole(reach: &Reach) -> Self {
         let unresolved = match reach {
             Reach::Tables(tables) => tables.written.iter().cloned().collect(),
@@ -193,7 +194,8 @@ impl TableUses {
 
     /// The changes that may affect the statement's choice of rows. In a locked table, only a change that hides a row matters
     /// (`Hiding`), because the statement locks the rows that match. In a consulted table, a row that matches only after its
-    /// change counts too. That needs `Storable`, which is all changes except additions to declared counters.
+    /// change counts too. That needs `Storable`, which is all changes except additions to declared counters. A statement that
+    /// reads a counter expects it to move anyway.
     pub(crate) fn searched_changes(&self) -> Changes {
         let consults = self.with_role(Role::Consulted).next().is_some()
             || self.namesakes.iter().any(|all| all.row_use == RowUse::Consulted);

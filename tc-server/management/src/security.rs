@@ -115,7 +115,8 @@ impl Security {
         Ok(Self { grpc_users: users(tls.is_some()), http_users: users(tokens.is_some()), tls, tokens })
     }
 
-    /// TLS for the gRPC port. An embedded coordinator uses none.
+    /// TLS for the gRPC port. An embedded coordinator needs none, since it keeps no such port open: it has no peers, and its
+    /// proxy calls it directly.
     pub fn of_peers(&self, config: &Config) -> Option<Arc<Tls>> {
         if config.embedded { None } else { self.tls.clone() }
     }

@@ -63,7 +63,8 @@ impl<'a> Reader<'a> {
     fn environment(&mut self) -> Option<Environment> {
         let settings = self.list(|r| Some((r.text()?, r.text()?)))?.into_iter().collect();
 
-        // Each pair concerns one old row: a hash of the inputs of its table's expressions, and a hash of their results.
+        // Each pair concerns one old row: a hash of the inputs of its table's expressions, and a hash of their results. On MySQL,
+        // the undo checks by them that the expressions still give the same results.
         let computed = self.list(|r| Some((r.digest()?, r.digest()?)))?.into_iter().collect();
         Some(Environment { settings, computed })
     }

@@ -33,7 +33,7 @@ impl Client {
     }
 
     /// Has the coordinator make one attempt to deliver a message, and waits up to `budget` for the answer. If no usable answer
-    /// comes, the failure has the kind `Busy`.
+    /// comes, the failure has the kind `Busy`, which does not count towards the message's `max_attempts`.
     pub async fn deliver(&self, message: Message, budget: Duration) -> Result<(), Failure> {
         let error = match self.call(Request::Target(TargetRequest::Deliver(message)), budget).await {
             Ok(Answer::Done) => return Ok(()),

@@ -9,7 +9,8 @@ use std::{
 };
 
 /// A database counts as used for this long after `note_use`. That covers the time from a session's check of the primary until
-/// that session has joined its global transaction. It also spares steady traffic the probe that follows a pause.
+/// that session has joined its global transaction. It also bridges short gaps in the traffic. After a longer gap, probes have
+/// been skipped, and the next session must wait for one.
 const USED_FOR: Duration = Duration::from_secs(4);
 
 #[derive(Default)]

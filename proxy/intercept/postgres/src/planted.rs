@@ -7,7 +7,9 @@ use atone_proxy_database::{Entry, Tables};
 use atone_proxy_isolation::lock_check::LockRequest;
 use std::sync::Arc;
 
-/// Checks a local write for global locks before it has locked its rows, if the bug is planted.
+/// Checks a local write for global locks before it has locked its rows, if the bug is planted. That is too early: a global
+/// transaction can change a row between this check and the write, which then overwrites that undecided change. The pause of
+/// `WINDOW` makes this race likely.
 pub(crate) async fn check_early(
     link: &mut Link,
     txn: &Transaction,

@@ -1,7 +1,7 @@
 //! The proxies' leases on the sets of enlisted tables.
 //!
-//! A proxy with a lease relays writes to other tables unchecked. So a new table can get a global lock only once each holder has
-//! acknowledged it, or its lease has ended.
+//! A proxy with a lease relays local writes unchecked if their tables are not enlisted. So a newly enlisted table can get a
+//! global lock only once each holder has acknowledged it, or its lease has ended.
 //!
 //! A table is *enlisted* before global transactions lock rows in it. Each database has a *set* of those tables, whose *version*
 //! grows when one is added. A *holder* is a proxy with a lease on a set.
@@ -72,8 +72,8 @@ impl Leases {
         self.changed.subscribe()
     }
 
-    /// Extends a lease, with the version that its holder has seen and the tables that it still writes unchecked. False if the
-    /// lease has run out.
+    /// Extends a lease, with the version that its holder has seen and the tables that it still writes unchecked. False if `due`
+    /// has already found the lease expired, so that its end is being logged.
     pub(crate) fn renew(&self, key: (String, u64), seen: u64, busy: Vec<String>) -> bool {
         let mut holders = self.holders();
         let lasts = holders.get(&key).is_none_or(|known| known.expires.is_some());

@@ -46,8 +46,10 @@ impl Leader {
     ) -> Response {
         match &*request {
             Request::Open(branch) => {
-                // An *open branch* is a local transaction that has written under an xid and has not ended. Under steady traffic
-                // the leader can confirm an open branch from its memory. Otherwise the request goes the slow way below.
+                // An *open branch* is a local transaction that has written under an xid and has not ended. A later leader must
+                // wait for it too, so the log must list its proxy as one that reports open branches. If it does already, and this
+                // leader knows the transaction, the branch is confirmed from memory. Otherwise the request goes the slow way
+                // below.
                 let is_confirmed = self.open_branch(stream, branch);
                 if is_confirmed {
                     return Response::Now(Answer::Done);

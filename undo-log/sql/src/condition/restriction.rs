@@ -42,7 +42,8 @@ pub(crate) struct SourceUse<'a> {
 enum Names {
     /// A name without a qualifier counts too.
     Any,
-    /// A name without a qualifier may belong to another table, although this one has such a column.
+    /// Only a name with this table's qualifier counts. One without may belong to another table, even if this one has such a
+    /// column.
     Qualified,
 }
 
@@ -117,7 +118,8 @@ impl SourceUse<'_> {
             parts.extend(inner_joins.filter_map(|one| on(one, Names::Qualified)));
         }
         // A join, a limit, PARTITION or TABLESAMPLE may leave out rows that meet the predicate. With `AND Unknown`, the predicate
-        // can still be false for a row, but never certainly true.
+        // can still be false for a row, but never certainly true. The proofs need only a false result. A true one tells the proxy
+        // that a large write would certainly meet an undecided row.
         let leaves_rows_out = block.sources.len() > 1 || block.has_limit() || source.is_partial;
         if leaves_rows_out {
             parts.push(Predicate::Unknown);

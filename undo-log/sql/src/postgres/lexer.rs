@@ -281,7 +281,8 @@ impl Lexer<'_> {
         }
         let tag = &self.sql[self.at..self.at + length + 2];
         let inside = self.at + tag.len();
-        // A tag has no dollar sign inside, so each comparison ends at the next one.
+        // This search takes linear time even for a long tag. A tag has no dollar sign inside, so each comparison ends at the
+        // text's next dollar sign at the latest.
         let closes = |rest: &[u8]| rest.len() >= tag.len() && rest.iter().zip(tag).all(|(a, b)| a == b);
         let end = (0..self.sql.len() - inside).find(|at| closes(&self.sql[inside + at..]));
         self.at = inside + end.ok_or("dollar-quoted string")? + tag.len();

@@ -103,8 +103,9 @@ impl SkippingInsert {
     /// The query for the existing rows that conflict with the proposed `rows`. It has two columns:
     ///
     /// * The existing row in binary format, or NULL if a proposed row conflicts with none.
-    /// * That row's version (`xmin`). It is NULL if the row has an `xmax` and the level is above READ COMMITTED, because the
-    ///   snapshot may then be too old to show a change.
+    /// * That row's version (`xmin`). After an undo in the table, the caller repeats the query, and an unchanged version proves
+    ///   that the row has stayed. The version is NULL, and proves nothing, if the level is above READ COMMITTED and the row has
+    ///   an `xmax`. Another transaction may then have changed or deleted the row, and the snapshot may be too old to show that.
     ///
     /// `given` has this statement's values for the markers of its template. The result is the query's text, with the client's
     /// parameters that it uses. It is `None` if the statement gives the values of none of the keys on which it may conflict.

@@ -40,7 +40,8 @@ pub(crate) struct CheckedWrite {
 impl CheckedWrite {
     pub(crate) async fn of(link: &mut Link, tx: &Transaction, reading: Reading) -> Result<Self, End> {
         let autocommit = link.state.autocommits();
-        // A write keeps its row locks, so inside a transaction only the first statement can run again.
+        // A write's row locks last until its transaction ends, and the undo that it waits for may need them. So a second run
+        // needs a rollback of the whole transaction, which is harmless only for the first statement in it.
         let restart = if autocommit { None } else { Restart::of(link, tx.has_written()).await? };
         Ok(Self { reading, autocommit, restart })
     }
@@ -76,6 +77,7 @@ impl Session {
         if let ReadVerdict::Failed(error) = self.await_sources(reading, statement).await? {
             return self.fail_checked(reading.failure(&error), autocommit).await;
         }
+        // The reply to LOAD DATA LOCAL cannot be held back as a whole, because it begins with the request for the client's file.
         if statement.plan().loads_local_file() {
             let attempt = if autocommit {
                 // Its commit checks its sources.

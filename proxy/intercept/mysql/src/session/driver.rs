@@ -8,8 +8,9 @@
 //!   UPDATE has changed a row that it had not reserved, and a global transaction holds that row. The stage has rolled back and
 //!   waited for the key.
 //!
-//! A stage repeats only with the consent of the statement's [`Rerun`], which has one budget for all reasons. The next run starts
-//! from the top, since the tables may have changed during a wait. That costs little, because all its steps read the plan.
+//! A stage repeats only with the consent of the statement's [`Rerun`], which has one budget for all reasons. The next run keeps
+//! its route, but starts its stage from the top, since the tables may have changed during a wait. That costs little, because all
+//! its steps read the plan.
 
 use super::{
     Session,
@@ -193,7 +194,8 @@ impl Session {
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
 
-        // For `atone coverage`, a local statement that may write in unknown ways counts as one write, however often it runs.
+        // For the report `atone coverage`, a local statement that may write in unknown ways counts as one write, however often it
+        // runs. `rerun.begin()` is true only in its first run.
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
             let has_xid = false;
             tx.binding.write_log.note_write(has_xid);

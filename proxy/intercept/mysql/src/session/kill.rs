@@ -24,7 +24,8 @@ fn connection_in(text: &[u8]) -> Option<u64> {
     query.eq_ignore_ascii_case("QUERY").then(|| id.parse().ok())?
 }
 
-/// Relays a KILL QUERY for this session. It is passed on only if the server accepts it, so the server checks the client's right.
+/// Relays a KILL QUERY for the connection `session` to the server. The proxies are told only if the server has accepted it, so
+/// the server checks the client's right.
 pub(crate) async fn relay_kill(
     link: &mut Link,
     tx: &mut Transaction,

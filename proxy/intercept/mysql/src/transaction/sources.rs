@@ -71,6 +71,8 @@ pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Resu
         }
         ReadVerdict::Undone(_) => {
             tx.sources = Some(Sources::Undone);
+            // The `bool` only chooses the message: in autocommit it says that every attempt has failed, and otherwise that the
+            // transaction cannot read the rows again.
             Ok(Check::Failed(ClientError::undone(SETTING, link.state.autocommits())))
         }
         ReadVerdict::Failed(error) => {

@@ -42,6 +42,8 @@ pub(crate) fn relaying(
     let read_tag = match about.carried() {
         // The message has its own text.
         Some(carried) => {
+            // A statement in a global transaction may have to be rewritten, which needs UTF-8. So a tagged text in another
+            // encoding is not relayed.
             let is_utf8 = || about.statements().iter().all(|statement| statement.is_utf8());
             if carried.names_atone || (!carried.tags.is_empty() && !is_utf8()) {
                 return Relaying::Intercept;

@@ -2,7 +2,9 @@
 //! `atone.lock_wait`, are queried. A *batch* is the client's messages up to a Sync.
 //!
 //! `COPIED_SETTINGS` are those that an undo must reproduce, such as the time zone, because a table's expressions may depend on
-//! them. The undo record has one value of each, so this module also notices a change between two writes of a branch.
+//! them. The undo record has only the value that each has at the commit. So this module also notices a change after a write of
+//! the branch, and the commit then fails if a written table has such expressions. It does not notice a change in the batch of the
+//! first write, which may have come before that write.
 
 use crate::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
 use atone_proxy_branch::ClientError;

@@ -173,6 +173,7 @@ impl Leader {
     }
 
     /// The problem that this host's wall clock differs from the *cluster's clock*, which is the time that `Leader::now` gives.
+    /// `clock_skew` is 0 if the two nearly agree.
     fn clock_problem(&self) -> Option<Problem> {
         let skew = self.clock_skew();
         if skew == 0 {

@@ -9,8 +9,8 @@
 //!
 //! A *target* is a service or a broker from the coordinator's configuration. It is looked up by name for a *tenant*, which is a
 //! group of databases whose transactions are kept apart from others. Each call takes one *slot* of the target's concurrency
-//! limit. A *callback* is a branch's pair of paths there: the forward one (confirm or action), and the backward one (cancel or
-//! compensate).
+//! limit. Repeated attempts (`is_retry`) have a limit of their own within it, so that they cannot take all slots. A *callback* is
+//! a branch's pair of paths at its target: the forward one (confirm or action), and the backward one (cancel or compensate).
 //!
 //! A `Step` is one thing that the leader must do for a transaction: call a target, commit a saga whose actions have all
 //! succeeded, or have a branch finished by an application that uses the client library of Seata, another coordinator.
@@ -98,6 +98,7 @@ impl Leader {
                 {
                     return invalid(why);
                 }
+                // `AddBranch` has no place for headers, so a branch with some has another kind of log entry.
                 if !headers.is_empty() {
                     return self.propose(Entry::TccWithHeaders(xid, branch, callback, headers)).await;
                 }
