@@ -190,8 +190,8 @@ impl KeyTest for Duplicate {
         match (&self.words, shown) {
             // The message has further words around the value.
             (Some(words), Some(shown)) => shown.is_subset(words),
-            // The words cannot be compared. If the statement has reserved keys of this index, it is one of those.
-            // Otherwise it may be any.
+            // The words cannot be compared. If the statement has reserved keys of this index, the duplicate is one of those, and
+            // this key is not among them. Otherwise any key may be the duplicate.
             (None, _) | (_, None) => self.reserved.is_empty(),
         }
     }

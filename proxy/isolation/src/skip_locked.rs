@@ -1,7 +1,7 @@
 //! Bounds how often a SKIP LOCKED read is repeated because of globally locked rows.
 //!
 //! The server skips only rows that have a row lock, so it may return a row that has only a global lock. The service account then
-//! locks that row briefly, and the read runs again.
+//! takes that row's lock briefly, so that the server skips the row when the read runs again.
 
 use atone_protocol::LockKey;
 use std::collections::BTreeMap;

@@ -28,7 +28,8 @@ impl<'r> Effect<'r> {
         values.any(|(column, (before, after))| before != after && columns.contains(&column.name))
     }
 
-    /// The before image, if the branch has replaced it. Counter updates hide nothing, because others may build on them.
+    /// The before image, if the branch has replaced it. A counter update hides nothing: its undo subtracts from the current
+    /// value and does not restore the before image, so other statements use the row as it is.
     pub fn hidden(&self) -> Option<&'r Row> {
         self.before.filter(|before| !self.is_counter_update && Some(*before) != self.row.after.as_ref())
     }

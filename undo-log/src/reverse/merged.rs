@@ -26,6 +26,7 @@ pub fn merged<'s>(table: &Table, steps: &[&'s Step<'_>]) -> Option<Statement<'s>
     } else if to.is_empty() {
         Many::Delete(from)
     } else if table.is_keyless() {
+        // A merged UPDATE finds each row by its key.
         return None;
     } else {
         let changed = columns_to_update(table, &from, &to, is_postgres)?;
@@ -46,8 +47,9 @@ fn columns_to_update(table: &Table, from: &[&Row], to: &[&Row], is_postgres: boo
     let stays_in_some_row =
         |column: usize| from.iter().zip(to).any(|(from, to)| from.0[column] == to.0[column]);
 
-    // The statement writes the same columns in every row. A JSON value that the branch has left alone may have types that its
-    // image lacks, so it must not be written.
+    // The statement writes the same columns in every row. The image of a MySQL JSON value is its text, which does not show
+    // whether `19.9` is a double or a decimal. Only for the values that the branch has overwritten was it checked that they come
+    // back with the same types. So a value that the branch has left alone must not be written.
     let rewrites_json = (0..table.columns.len()).any(|at| {
         table.columns[at].kind == ColumnKind::Json && changes_in_some_row(at) && stays_in_some_row(at)
     });
@@ -61,7 +63,8 @@ fn columns_to_update(table: &Table, from: &[&Row], to: &[&Row], is_postgres: boo
     }
 
     // MySQL updates by an upsert, which must conflict with no row but its own. That is not certain if a unique column changes,
-    // or if the table has a unique index on an expression.
+    // or if the table has a unique index on an expression. `derived` has those indexes, and also the foreign keys on generated
+    // columns (`links`), which cause no conflict.
     if !is_postgres {
         let has_unique_expression = table.derived.iter().any(|index| !index.links());
         if has_unique_expression || unique_columns(table).any(changes_in_some_row) {

@@ -1,6 +1,7 @@
 //! The tables for which DDL is queued or running, as the leader has last announced them.
 //!
-//! Such a table is *closed*. It is *opened* again when the leader no longer lists it, or when the stream to the leader ends.
+//! Such a table is *closed*: a global transaction that does not use it yet waits before its first statement on it, so that the
+//! DDL gets its turn. It is *opened* again when the leader no longer lists it, or when the stream to the leader ends.
 
 use super::Client;
 use std::collections::BTreeMap;

@@ -55,12 +55,12 @@ pub struct RowChange {
 }
 
 /// The UPDATE and DELETE statements that stand in a function's body. Unlike `tables_written_by`, it does not tell whether the
-/// body may write anything else.
+/// body may write anything else. The coverage report uses their conditions to name the tables that a commit will have to scan.
 pub fn row_changes_in(body: &str) -> Vec<RowChange> {
     let Ok(list) = token_list(body, true) else { return Vec::new() };
     let words = list.cursor();
     let change_at = |at: usize| {
-        // `DO UPDATE` belongs to an upsert, and `FOR UPDATE` to a read.
+        // `DO UPDATE` belongs to an upsert, and `FOR UPDATE` and `FOR NO KEY UPDATE` to a read.
         if words.follows(at, "DO FOR KEY") || !words.is(at, "UPDATE DELETE") {
             return None;
         }

@@ -10,8 +10,9 @@
 //! `$2` is the key of an undecided row, and `$1` is its old `due`. The filter removes the table's own version of that row. The
 //! image has NULL in place of its key, and so passes.
 //!
-//! The filter stands outside the UNION, and the images have `OFFSET 0`. Otherwise a join with this query would scan the whole
-//! table.
+//! Two details change no result, but let the planner pass a join's condition into the UNION, and so use the table's indexes. The
+//! filter stands outside the UNION, and `OFFSET 0` keeps the images a subquery of their own. Without them, a join with this query
+//! would scan the whole table.
 
 use crate::images::committed::OldRow;
 use atone_sql::{

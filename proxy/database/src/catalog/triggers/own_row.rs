@@ -180,7 +180,8 @@ impl Entry {
         // A CHECK that relates this column to another one may reject the default beside that column's restored value.
         let may_violate_check = self.related_by_check.iter().any(|name| name.to_lowercase() == *column);
 
-        // An assignment that always runs replaces the restored value for a while.
+        // Those two cases matter only if the assignment overwrites the value that the undo inserts, which is then missing until
+        // the correcting UPDATE. An assignment that only fills in a NULL or empty value leaves any other value alone.
         let may_harm_restored_value = !fills(assignment) && (restarts_count || may_violate_check);
 
         let needs_no_other_row_or_variable = *inputs <= Inputs::Environment;

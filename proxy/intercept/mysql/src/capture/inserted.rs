@@ -71,9 +71,10 @@ pub(crate) async fn capture_inserted(
     // Only the number of rows is checked here, so the size is given as 0.
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
 
-    // Read the state before the statement. For a table without a key, that is its `baseline` (`super::keyless`). Otherwise it is
-    // the rows that an upsert may overwrite. The first table of `watch` is the INSERT's own, and the others are those that a
-    // cascade reaches.
+    // Read the state before the statement. For a table without a key, that is its `baseline`: the rows that already have the
+    // evaluated values, unless the literals' form proves that they are stored unchanged (`Proved`, see `super::keyless`). For any
+    // other table it is the rows that an upsert may overwrite. The first table of `watch` is the INSERT's own, and the others are
+    // those that a cascade reaches.
     let mut watch = Watch::default();
     watch.table(&plan.entry);
     let baseline =
@@ -140,7 +141,8 @@ fn rewritten_statement(
     probes: &Probes<'_>,
     baseline: Option<&Baseline>,
 ) -> Option<String> {
-    // The INSERT's queries may need locking clauses, or evaluated values may have to be written into it.
+    // The INSERT must use the values that were evaluated. At READ COMMITTED its queries would lock nothing, so they may need
+    // locking clauses. A value that would differ the second time, such as `UUID()`, is replaced by the evaluated one.
     let given = probes.given;
     let rewritten =
         given.locked_statement.clone().or_else(|| given.rewritten(job.plan, job.sql(), &probes.rows));
@@ -243,7 +245,8 @@ async fn compare_inserted(
         if !is_complete {
             return Err(not_found());
         }
-        // With IGNORE, the unchanged rows have made it skip.
+        // With IGNORE, the unchanged rows have made it skip some of its own. `ReliedOn` gives them shared global locks, because
+        // the statement would have had another effect without them.
         let kept_rows = if write.ignore { KeptRows::ReliedOn } else { KeptRows::Irrelevant };
         return record_differences(&link.resource, branch, differences, kept_rows);
     }

@@ -28,6 +28,8 @@ pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
     if sql.plan.may_be_multi_statement() && !sql.is_readable() {
         return link.server.multi_statements();
     }
+
+    // A text `ends_plainly` if the lexer finds only one statement in it, as when its semicolon is inside a string.
     let is_multi_statement = sql.plan.may_be_multi_statement() && !sql.plan.ends_plainly();
 
     // The functions and triggers of one read or write cannot commit.

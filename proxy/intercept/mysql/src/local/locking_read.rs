@@ -107,7 +107,7 @@ pub(crate) async fn lock_in_local(
             tx.fail_local(link, &failure).await?;
         }
         // The key query has failed, or the read is an unordered join with LIMIT, which may choose other rows than the key query
-        // did. Restricted to the key query's rows, it could return other rows than without the proxy.
+        // did. The proxy does not restrict such a join to the key query's rows, because that could change the client's result.
         Ok(Locked::Rows(_)) | Err(LockFailure::Unreadable(_)) => {
             if autocommit {
                 link.roll_back().await?;
@@ -136,7 +136,8 @@ async fn return_rows(
     let others = if failed {
         OtherRows::None
     } else if warned && !read.plan.locking.plain {
-        // Another key query would clear the read's warnings.
+        // For a read that is not `plain`, `found_others` may need a second key query, which would clear the read's warnings. For
+        // a `plain` one, it can usually just compare the numbers of rows.
         OtherRows::Possible
     } else {
         found_others(link, read, &relayed, &taken, run).await?

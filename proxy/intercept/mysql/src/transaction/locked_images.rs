@@ -20,7 +20,8 @@ pub(crate) fn keep_image(branch: &mut Branch, table: usize, row: Captured) {
     images.push_front((table, branch.changes.len(), row));
 }
 
-/// Takes the image of the row with these key literals, unless the transaction may have changed it since. An XA branch gets none.
+/// Takes the image of the row with these key literals, unless the transaction may have changed it since. An XA branch gets none,
+/// because it has uncaptured writes, which `changes` does not show.
 pub(crate) fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> Option<Captured> {
     let description = branch.description(table).filter(|_| branch.xa.is_none())?;
     let is_wanted =

@@ -26,7 +26,8 @@ impl OwnRows {
     pub(crate) fn of(tx: &Transaction, skipped: usize) -> Self {
         let mut own = Self::default();
 
-        // Writes outside a global transaction are in `tx.writes`, and those inside one are in `tx.branch`.
+        // Writes outside a global transaction are in `tx.writes`, and those inside one are in `tx.branch`. A local transaction
+        // cannot join a global one after it has written, so only one of the two lists has writes, and `skipped` applies to that.
         for entry in tx.writes.entries().iter().skip(skipped) {
             match entry {
                 WriteEntry::Rows { entry, rows, .. } => {

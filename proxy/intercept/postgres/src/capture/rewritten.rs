@@ -135,7 +135,8 @@ impl<'a> Rewritten<'a> {
             // Without a catalog entry, the statement returns whole rows in place of their keys.
             let entry = entry_of(&link.resource, txn.targets.oid_of(name)).await.ok().flatten();
 
-            // The keys may include index expressions, which are returned only if any role may evaluate them.
+            // The keys may include index expressions, which the client's role would evaluate in the added columns. Unless every
+            // role is allowed to do that, the statement returns whole rows here too.
             entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
         }
 
@@ -163,6 +164,8 @@ impl<'a> Rewritten<'a> {
         if !link.uses_utf8() {
             return Err(error::unprotected("a session whose client_encoding is not UTF8"));
         }
+
+        // From its first global write on, the link remembers the values that settings had while the transaction's writes ran.
         if kind == Kind::Write {
             link.settings.global_write_queued();
         }

@@ -82,7 +82,7 @@ impl Statements {
         self.handles.get(name).is_some()
     }
 
-    /// The tag and the trace that a handle keeps from the comments of its text.
+    /// What a handle keeps from the comments of its text: the xid tag, and the `traceparent` of distributed tracing.
     pub(crate) fn comments_of_handle(&self, name: &[u8]) -> Option<Comments> {
         self.handles.get(name).map(|(_, comments)| comments)
     }
@@ -95,7 +95,8 @@ impl Statements {
         }
     }
 
-    /// Whether this name can become a handle. A name that is in use cannot, because the server must refuse its Parse.
+    /// Whether this name can become a handle. A name that is in use cannot, because the server must refuse its Parse. With
+    /// `may_escape`, the proxy cannot be sure where a text's strings end, so each statement is prepared under the client's name.
     pub(crate) fn may_share(&self, name: &[u8]) -> bool {
         !name.is_empty() && !self.parsed.contains_key(name) && !self.handles.is_full() && !self.may_escape
     }
@@ -178,7 +179,8 @@ impl Statements {
         !self.may_escape
     }
 
-    /// Whether a message with this body may write rows. A Parse or Bind also counts if it begins or ends a block.
+    /// Whether a message with this body may write rows. A Parse or Bind also counts if it begins or ends a block. The server
+    /// reports that only at the Sync, so the caller must decide whether it can relay the message and still follow the block.
     pub(crate) fn may_write(&self, about: &Subject, body: &[u8]) -> bool {
         match about {
             Subject::Query(query) => query.may_write(),
@@ -316,7 +318,8 @@ impl Statements {
         name.is_empty() && self.withheld.is_some()
     }
 
-    /// Whether the client awaits the reply to a withheld Parse.
+    /// Whether the client awaits the reply to a withheld Parse. The proxy answers such a Parse by having the server describe a
+    /// rewritten form of the statement, and then sets `described`.
     pub(crate) fn has_awaited_parse(&self) -> bool {
         self.withheld.as_ref().is_some_and(|withheld| withheld.described.is_none())
     }

@@ -120,8 +120,8 @@ impl Session {
                 }
                 follow_read_settings(txn, &subject, tag, body);
             } else if tag == b'X' {
-                // After `atone_own`, this connection is the sign that the client's process is alive. A Terminate tells an
-                // orderly end from a crash.
+                // By `SELECT atone_own(…)`, a client makes this connection the coordinator's sign that its process is alive. A
+                // Terminate tells an orderly end from a crash.
                 txn.binding.owners.client_quit();
             } else if tag == b'C' {
                 // A Close of a statement has `S` and the name. The body of one over `SCAN_LIMIT` is empty here, and no remembered
@@ -129,7 +129,8 @@ impl Session {
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
             }
 
-            // Release it, with the secrets of its xid tags masked.
+            // Release it. The secret part of each xid in its text is overwritten, because the server shows statements in its
+            // logs, and the whole xid would let a reader decide the transaction.
             let is_outside_block = link.block.is_idle() && !relay.is_opening_block();
             link.batch.relayed(tag, is_outside_block);
             let opens_block =
@@ -212,8 +213,9 @@ impl Session {
         Ok(())
     }
 
-    /// If the server has just answered DDL, tells the coordinator. The client gets the rest
-    /// of its reply only then, because it may go on with another connection.
+    /// If a transaction with DDL has just ended, tells all proxies through the coordinator that a name may have a new meaning.
+    /// Their sessions then drop the statements that they keep prepared. The client gets the rest of its reply only afterwards,
+    /// because it may go on with another connection.
     pub(super) async fn report_before_reply(&mut self) -> Result<(), End> {
         if !self.txn.targets.must_announce_ddl() || !self.relay.pending.is_empty() {
             return Ok(());
@@ -318,7 +320,8 @@ fn is_intercepted_unread(link: &Link, txn: &Transaction, tag: u8, length: usize)
     // global one, as by an xid tag.
     let follows_writes = link.settings.checks_writes || txn.binding.is_local();
 
-    // From PostgreSQL 18 on, an implicit transaction stays open after a Query.
+    // An Execute outside a block begins an *implicit* transaction, which the Sync commits. A Query before that Sync commits it
+    // too, but from PostgreSQL 18 on leaves it open. `survives_query` says that this applies to the current batch.
     let continues_implicit_transaction = tag == b'Q' && link.batch.survives_query();
     is_function_call || is_large_statement || (follows_writes && continues_implicit_transaction)
 }

@@ -157,7 +157,8 @@ pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
             Class::Commit { chain } | Class::Rollback { chain } => {
                 Route::Command(Command::End { chain: *chain })
             }
-            // The misuse of an `atone` function is refused here too, unless the statement's reply gets a check.
+            // The misuse of an `atone` function is refused here too. The exception is a read that gets a check, such as
+            // `SELECT atone_begin() FROM t` at `read_committed`. Its route is `Unchanged`, as it is in `Scope::Local`.
             Class::Unsupported(what @ Unsupported::Control(_)) if now.check_of(statement).is_none() => {
                 Route::Refuse(what.clone())
             }
@@ -218,8 +219,8 @@ impl Situation {
             return false;
         }
         let is_locking_read = self.source_locks || matches!(statement.class(), Class::Locking(_));
-        // A procedure that commits by itself is protected by a fence instead of the check `Holders`. It could not commit after a
-        // query of the proxy.
+        // A procedure that commits by itself is protected by a fence instead of the check `Holders`. That check needs a query of
+        // the proxy, and from PostgreSQL 18 on a procedure cannot commit after another statement in its pipeline.
         let is_fenced =
             self.fenced && !self.in_block && *statement.class() == Class::Counted(Counted::Procedure);
         (statement.locks_within() && !is_fenced) || (is_locking_read && statement.gives_rows())

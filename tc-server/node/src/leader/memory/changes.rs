@@ -28,7 +28,8 @@ impl Changes {
     /// Removes the reports of a decided transaction from `active`. `tx` is `None` if the log's state no longer has it.
     ///
     /// After a rollback, or without `tx`, the reports move to `decided`. After a commit they are dropped. If the committed
-    /// transaction has several branches, each gets an empty report in `decided`.
+    /// transaction has several branches, each gets an empty report in `decided`, which says that no undo brings a column back.
+    /// The feed does not send those, because it announces only branches that hold locks, and a commit releases them all.
     pub(crate) fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
         let reports = self.active.remove(&xid).unwrap_or_default();
         let decided = match tx.filter(|tx| tx.decision == Some(Decision::Commit)) {

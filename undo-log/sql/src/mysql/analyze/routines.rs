@@ -2,8 +2,11 @@
 //! but never less.
 //!
 //! In a global transaction, the proxy must know each table that a routine writes or locks, and that the routine neither ends the
-//! local transaction nor changes a setting. An error is the reason why that is not certain. A list of words, as in `is(at, "A
-//! B")`, means any one of them. In a phrase, the words follow each other, and `|` separates alternatives.
+//! local transaction nor changes a setting. If the definition does not make that certain, the analysis returns an error with the
+//! reason.
+//!
+//! A list of words, as in `is(at, "A B")`, means any one of them. In a phrase, the words follow each other, and `|` separates
+//! alternatives.
 
 use super::{
     Names, TableName, may_commit, names_in,

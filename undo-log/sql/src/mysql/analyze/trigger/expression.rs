@@ -7,7 +7,8 @@
 //!
 //! * `NewRow`: only constants and the columns of `NEW`.
 //! * `Environment`: also the time, a new UUID, a random number or the session's user.
-//! * `Anything`: all else, such as a variable, a stored function or a column of `OLD`.
+//! * `Anything`: all else, such as a variable or a stored function. A column of `OLD` counts too, because in an undo `OLD` is the
+//!   row that is being undone, so the restored row does not determine the result.
 //!
 //! `code` is the expression's tokens, of which `NEW.c` takes three. `unwrapped` removes the parentheses around all of them.
 //! `outside_cases` gives the indexes of the tokens that are neither in parentheses nor in a CASE. A list of words, as in `is(at,
