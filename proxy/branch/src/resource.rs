@@ -34,7 +34,8 @@ pub struct Resource {
     pub undecided: UndecidedRows,
     /// The tables that global transactions use. Only local writes to those need a lock check.
     pub enlistment: Arc<Enlistment>,
-    /// The plain reads that Atone has failed in strict transactions, which cannot commit until those reads are sent again.
+    /// The reads without a locking clause that Atone has failed in *strict* global transactions. Such a transaction cannot commit
+    /// until the application has repeated each statement that Atone has failed.
     pub failed_reads: FailedReads,
     /// The tables for which DDL is queued or running.
     pub ddl: DdlWatch,

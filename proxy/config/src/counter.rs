@@ -23,6 +23,9 @@ pub struct Counter {
 }
 
 /// The direction of the updates that may share a row's global lock. An update in another direction locks the row exclusively.
+///
+/// One direction keeps a bound safe. If only decreases share the lock, their undos only raise the value, so `stock >= 0` holds
+/// whichever of them roll back. `Both` is for values without a bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {

@@ -63,8 +63,9 @@ pub(crate) fn keys_of(record: &UndoRecord, at: usize) -> Vec<Vec<Datum>> {
     record.rows.iter().filter(|row| row.table as usize == at).map(|row| row.key.clone()).collect()
 }
 
-/// Puts the rows that were `read` from one table in their places. False if one matched a key of the record but has a
-/// different canonical key. It must not be treated as deleted.
+/// Puts the rows that were `read` from one table in their places. Returns false if a row has no place: the server has found
+/// it by one of the record's keys, but its canonical key is another, as after a change of the collation. `current` must then not
+/// be used, because it would show that row as deleted.
 pub(crate) fn place_rows(
     record: &UndoRecord,
     at: usize,

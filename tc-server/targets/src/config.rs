@@ -44,7 +44,8 @@ pub struct TargetConfig {
     pub secret_file: Option<PathBuf>,
     /// An environment variable that holds that secret.
     pub secret_env: Option<String>,
-    /// The tenant that may use this target.
+    /// The tenant that may use this target, or empty without tenants. A tenant is a group of proxies or databases that sees only
+    /// its own transactions.
     #[serde(default)]
     pub tenant: String,
 }

@@ -7,9 +7,10 @@
 //! to the owner. Three rules keep that safe:
 //!
 //! * Only the owner and the service account may execute a function. So the code of another owner cannot call it.
-//! * Another session of the owner cannot replace its body, because nobody may create in a foreign temporary schema. With
-//!   `pg_read_all_data` it can alter the function, for example to SECURITY INVOKER. So the body first checks that it runs as the
-//!   owner, and in a context that cannot change its role.
+//! * Another session of the owner cannot replace its body, because nobody may create in a foreign temporary schema. But
+//!   the role `pg_read_all_data` gives USAGE on every schema. With it, that session can name the function and alter it, for
+//!   example to SECURITY INVOKER. So the body first checks that it runs as the owner, and in a context that cannot change its
+//!   role.
 //! * Code in the proxy's own session can replace it. [`super::as_owner`] notices that after the call.
 //!
 //! This file builds the SQL of the functions, and `OwnerFunctions` records which ones a connection has. It runs no query.

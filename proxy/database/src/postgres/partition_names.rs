@@ -1,8 +1,9 @@
 //! Tells whether a statement's names may mean a partition, whose rows are locked under the name of its root. A table from which
 //! others inherit counts as one too, since it shows rows that are locked under their names.
 //!
-//! The list of partitions is read in the background, so it may lack the newest ones. A caller can rely on it for a statement only
-//! once the catalog has been checked after that statement was first sent.
+//! The list of partitions is read in the background, so it may lack the newest ones. It is loaded together with the views and
+//! routines (`super::side_effects`). So before a caller relies on it for a new statement, it must have those refreshed once. The
+//! list then has every partition that existed when the statement was first sent.
 
 use std::{
     collections::HashSet,

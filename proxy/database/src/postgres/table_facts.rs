@@ -8,6 +8,20 @@ use tokio_postgres::{Error, Row};
 
 /// One row about the table with the OID `$1`. `TableFacts` explains each column, in the field of the same name. The query needs
 /// [`super::partition_tree::TREE`] in front, which lists the table and its partitions.
+///
+/// The catalog's codes in it:
+///
+/// * `_RETURN` is the rule that defines a view, and `D` marks a disabled rule or trigger. OIDs from 16384 on are not built in.
+/// * `typtype = 'e'` is an enum, which runs no user's code. A `contype` is `c` for CHECK, `n` for NOT NULL, `u` for UNIQUE and
+///   `x` for an exclusion constraint.
+/// * A `relreplident` of `n` means no replica identity. `d` means the primary key, so a table without one has none either.
+/// * `conkey` has the numbers of a constraint's columns, where 0 is the whole row. The `pg_attrdef` test beside it finds the
+///   columns from which a generated one among them is computed.
+/// * A `polcmd` is `r` for SELECT, `w` for UPDATE, `d` for DELETE and `*` for all, and the role 0 is PUBLIC. A writable row may
+///   be unreadable if a SELECT policy is restrictive. It may also be if a permissive UPDATE or DELETE policy has no permissive
+///   policy for reading beside it that covers its roles, and whose condition is the same or `true`.
+/// * `:varattno` precedes a column's number in the stored form of a policy's expression. 0 is the whole row, and a negative
+///   number is a system column. With either, or with a generated column, `policy_columns` is NULL.
 pub(super) const QUERY: &str = "SELECT n.nspname AS schema, c.relname AS name, c.relkind::text AS kind, \
     c.relpersistence::text AS persistence, c.relrowsecurity AS has_row_security, \
     EXISTS (SELECT FROM tree t JOIN pg_class p ON p.oid = t.oid \

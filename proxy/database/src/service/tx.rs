@@ -180,7 +180,8 @@ impl Tx {
     /// Takes a hold on these rows, with SKIP LOCKED. `table` must describe at least their keys. `weak` says that even a read with
     /// the weakest row lock must skip them: FOR KEY SHARE, or on MySQL FOR SHARE. The hold then needs a stronger lock.
     ///
-    /// Returns the queries that have taken shared locks on MySQL, each with the number of its rows.
+    /// Returns the queries that have taken shared locks on MySQL, each with the number of its rows. The hold repeats them to
+    /// notice when another session waits for one of those rows.
     pub(crate) async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -297,7 +298,7 @@ impl Tx {
     ) -> Result<bool, BackendError> {
         match &mut self.side {
             Open::MySql(tx) => tx.delete_self_referencing(entry, step, delete).await,
-            // It deletes a self-referencing row like any other.
+            // PostgreSQL does not refuse the DELETE of a row that references only itself, so a retry cannot help.
             Open::Postgres(_) => Ok(false),
         }
     }
@@ -399,8 +400,9 @@ impl Backend {
         Ok(heads.into_iter().filter_map(branch).collect())
     }
 
-    /// A table's entry from the cache that phase one uses. On PostgreSQL it is also `None` if the table's owner is not trusted,
-    /// and the statements cannot run as that owner either.
+    /// A table's entry from the cache that phase one uses. On PostgreSQL, a statement may run code of the table's owner, as in a
+    /// CHECK. The result is also `None` if that code is not trusted with the service account's rights, and the statements cannot
+    /// run as the owner either.
     pub async fn entry_for_batched_undo(
         &self,
         schema: &str,

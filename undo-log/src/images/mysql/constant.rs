@@ -79,12 +79,14 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
         (ColumnKind::Binary, Constant::Bytes(bytes)) => binary(bytes, storage),
         (ColumnKind::Binary, Constant::Text(text)) => binary(text.into_bytes(), storage),
         (ColumnKind::Temporal, Constant::Text(text) | Constant::Temporal(text)) => moment(&text, storage),
-        // A UUID column shows its value in lower case, with dashes.
+        // `Name` is a column of the type UUID, INET4 or INET6. Only a UUID is converted. The column shows it in lower case, with
+        // dashes.
         (ColumnKind::Name, Constant::Text(text)) => {
             let digits = const_hex::encode(uuid_bytes(text.as_bytes())?);
             Some([0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]).join("-").into())
         }
-        // A collation may take several texts for equal. So of all texts, only a UUID is accepted.
+        // A collation may take several texts for equal. Only a UUID is accepted, as it is written, although even that may equal
+        // one in another case. No caller relies on this: they use `text_of_constant` or the server for a text column.
         (ColumnKind::Char(_) | ColumnKind::Text(_), Constant::Text(text)) => {
             uuid_bytes(text.as_bytes()).map(|_| text.into())
         }

@@ -25,7 +25,7 @@ const RESERVED: &str = "ALL AND AS ASC BETWEEN BINARY BY CASE CHAR COLLATE CONVE
     DECIMAL DESC DISTINCT DIV DOUBLE ELSE EXISTS FALSE FORCE FROM GROUP HAVING IF IGNORE IN INDEX INNER INTERVAL IS JOIN \
     LEFT LIKE LIMIT MOD NATURAL NOT NULL ON OR ORDER OUTER PRIMARY REGEXP RIGHT SELECT THEN TRAILING TRUE UNION UNSIGNED \
     USE USING WHEN WHERE XOR";
-/// Other keywords. A stored function may have such a name.
+/// Other keywords. A stored function may have such a name, so this list does not allow them before a parenthesis.
 const KEYWORDS: &str = "DATE DAY END ESCAPE HOUR MICROSECOND MINUTE MONTH OFFSET SECOND SIGNED TIME TIMESTAMP WEEK YEAR \
     _BINARY _LATIN1 _UTF8 _UTF8MB3 _UTF8MB4";
 /// Built-in functions without side effects, in every supported server.

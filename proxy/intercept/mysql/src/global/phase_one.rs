@@ -112,7 +112,8 @@ impl Local for LocalTransaction<'_> {
     /// Inserts the undo record and commits, or prepares if `undo.prepare` is set. `Err` means that the connection was lost.
     /// `Refused` and `LostBefore` say that nothing has committed. After `InDoubt`, only the undo table can tell.
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
-        // Insert the parts of the undo record. The first is sent last, in one multi-statement with the commit.
+        // Insert the parts of the undo record. The first is sent last, in one multi-statement with the commit. So a record of one
+        // part needs no round trip of its own.
         let insert = |(at, part): (usize, &&[u8])| {
             let start = format!(
                 "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', ",
@@ -124,8 +125,8 @@ impl Local for LocalTransaction<'_> {
         };
         let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
 
-        // A *late* write, whose global transaction has committed already, has no record. `DO 0` then takes the place of the
-        // INSERT.
+        // Background work may inherit a request's xid, and write after that global transaction has committed. Such a *late* write
+        // is never undone, and has no record. `DO 0` then takes the place of the INSERT, so that the results keep their order.
         let first = if inserts.is_empty() { "DO 0".to_owned() } else { inserts.remove(0) };
         for rest in inserts {
             match self.server.query_one(&rest).await {
@@ -138,8 +139,9 @@ impl Local for LocalTransaction<'_> {
         }
 
         // The server refuses COMMIT in an XA transaction, so that is prepared or committed first. The client's own statement
-        // follows, because it may do more, as COMMIT AND CHAIN does. On MySQL, XA PREPARE replaces a statement that only commits.
-        // `end_xa` ends with a semicolon, which must then go.
+        // follows, because it may do more, as COMMIT AND CHAIN does. One that only commits has nothing left to do then, and MySQL
+        // does not get it after XA PREPARE. MariaDB always gets it. `end_xa` ends with a semicolon, which must go if nothing
+        // follows.
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
         let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
         if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {

@@ -12,7 +12,8 @@ impl Link {
         let state = &self.state;
 
         // The BEGIN must do nothing but open a transaction. It would also commit an open one, release LOCK TABLES, or be reported
-        // to a client that tracks the transaction's state.
+        // to a client that tracks the transaction's state. The session's settings must be known too. Any other BEGIN goes to the
+        // server at once, which only costs a ROLLBACK before a later XA START.
         let may_defer = self.resource.backend.mode() == Mode::Xa
             && command.is_query()
             && state.autocommits()
@@ -30,7 +31,7 @@ impl Link {
     }
 
     /// Returns whether a BEGIN was deferred, and clears that. If so, the caller must begin the transaction itself, as by XA
-    /// START.
+    /// START. It returns false if the transaction has ended meanwhile, because nothing is left to begin.
     pub(crate) fn take_deferred_begin(&mut self) -> bool {
         std::mem::take(&mut self.has_deferred_begin) && self.state.in_transaction()
     }

@@ -76,7 +76,8 @@ impl Session {
         // Follow the tag. Only a statement that writes or locks enters the global transaction.
         let enters = writes || role == Role::Other || (role == Role::Read && plan.may_lock());
 
-        // `requires_xid` says that the statement could not run as a local one instead.
+        // A write under an xid that came only with a trace, and has committed already, may run as a local one. `requires_xid`
+        // rules that out, because the write rules forbid this statement outside a global transaction.
         let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
         let access = if enters { tag::Access::Enters } else { tag::Access::Reads };
         tag::follow(self, tag, access, requires_xid).await?;
@@ -197,7 +198,9 @@ async fn stays_local_on_replica(link: &mut Link, statement: &Statement) -> Resul
     if !link.resource.backend.is_read_only() {
         return Ok(false);
     }
-    // The statements of a multi-statement come here one by one. If it is not split, the check of local writes refuses it.
+
+    // A multi-statement is not judged as a whole. If the proxy splits it, each of its statements comes here again by itself. If
+    // not, it gets the check of local writes, which a replica refuses. So no write in it can pass unnoticed.
     let has_parts =
         statement.command.is_query() && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1);
     if has_parts && link.resource.checks_writes {

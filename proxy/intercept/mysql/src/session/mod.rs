@@ -125,7 +125,8 @@ impl Session {
                 tracing::warn!(error, "cannot interrupt the statement of a killed session");
             }
 
-            // The statement may outlast the interrupt, so its fence must stand until the server has ended it.
+            // A *fence* keeps global transactions out of the tables that the statement may write. The statement may outlast the
+            // interrupt, so its fence must stand until the server has ended it.
             if self.link.server.fence.is_some() {
                 drop(self.link.client);
                 self.link.server.packets.close_and_wait().await;
@@ -188,8 +189,8 @@ impl Session {
             // A BEGIN that the proxy has held back for `mode = "xa"` must precede the command.
             self.link.send_deferred_begin().await?;
 
-            // The proxy may never look into this command, so it assumes the worst: the transaction can no longer be begun anew,
-            // and may use any table.
+            // The proxy may never look into this command, so it assumes the worst. The transaction may use any table. It may
+            // also have run more than its BEGIN, so the proxy can no longer roll it back and begin it again unnoticed.
             self.link.transaction_start.forget();
             self.tx.used.uses_any();
             match Box::pin(inspect_large(&mut self.link, &self.tx.binding, &self.tags)).await? {

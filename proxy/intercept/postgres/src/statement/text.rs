@@ -343,6 +343,7 @@ impl Statement {
     /// Whether the statement returns table rows and, by its text, only reads.
     pub(crate) fn gives_rows(&self) -> bool {
         match self.class() {
+            // A WITH that contains a write has another class, so this one is a query.
             Class::Read if self.starts_with(&["WITH"]) => true,
             Class::Read | Class::Counted(Counted::Plain) | Class::Locking(_) | Class::Unsupported(_) => {
                 self.plan.traits.returns_table_rows
@@ -400,6 +401,8 @@ impl Statement {
         // These commands start no query of their own, whatever names they contain.
         let runs_query = || !self.starts_with(&["SHOW", "FETCH", "MOVE", "CLOSE"]);
         self.hides_write.store(hidden.writes && runs_query(), Relaxed);
+
+        // The locks of an EXPLAIN are ignored, even with ANALYZE. It gives the client a plan, and none of the locked rows.
         self.hides_lock.store(hidden.locks && runs_query() && !self.starts_with(&["EXPLAIN"]), Relaxed);
     }
 
@@ -425,7 +428,8 @@ impl Statement {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);
         match self.control.as_deref().unwrap_or(&self.plan.class) {
-            // A write that also locks other rows is found by the row counters instead of being captured.
+            // The added `RETURNING` would not show the other rows that this write locks. As `Counted`, it is refused in a global
+            // transaction. Outside one, the row counters find its writes, and its locks are checked by table (`super::route`).
             Class::Write(_) if self.locks_within() => &WRITES,
             // The rows that a view or function locks cannot be identified.
             Class::Read | Class::Locking(_) | Class::Counted(Counted::Plain) if self.locks_in_routine() => {

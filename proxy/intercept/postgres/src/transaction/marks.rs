@@ -5,7 +5,9 @@
 //! also after a restart of the server.
 //!
 //! A prepared branch's changes are invisible until the decision. The marks let a later statement of the same global transaction
-//! fail instead of silently missing them (`results::missed_rows`).
+//! fail instead of silently missing them (`results::missed_rows`). The kinds narrow that check. For example, if a branch has
+//! updated `orders` and left no mark for the key column `id`, its rows still have their visible ids. A statement with
+//! `WHERE id = 7` then passes unless the branch has updated that very row.
 //!
 //! The written tables are found in two ways. The server's *row counters* count the changed rows of each table, and the *baseline*
 //! is an earlier reading of them. `Marks` adds the writes that the proxy has seen itself.
