@@ -77,15 +77,17 @@ pub trait Local {
     ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
 
     /// The name of a table whose columns, triggers or foreign keys have changed since it was first written, if any. The
-    /// transaction has held the locks of its tables since `locked`, if not longer, so no DDL can have changed them after that.
+    /// transaction has held the locks of its tables since `locked`, if not longer, so no DDL can have changed them after that. A
+    /// definition that the proxy has read since then is therefore still current.
     fn changed_table(
         &mut self,
         branch: &Branch<Self::Specific>,
         locked: Instant,
     ) -> impl Future<Output = Result<Option<String>, BackendError>> + Send;
 
-    /// Like [`Self::images`], after it has turned out that a table was altered just before its first write. `None` if the
-    /// captured rows cannot be converted.
+    /// Called if [`Self::changed_table`] has found a table. DDL has then run just before the first write, whose rows were
+    /// captured by the old, cached definition. This converts them to the new one, and returns the after images. `None` if they
+    /// cannot be converted.
     fn recapture(
         &mut self,
         _: &mut Branch<Self::Specific>,

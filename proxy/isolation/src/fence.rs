@@ -26,8 +26,8 @@ use tokio::{sync::oneshot, time::timeout};
 const LEASE: Duration = Duration::from_secs(30);
 /// How often it is renewed.
 const RENEW: Duration = Duration::from_secs(5);
-/// How long a new fence blocks newcomers while the current holders finish. Slower holders are awaited in the
-/// lock queue.
+/// How long a new fence blocks newcomers while the current holders finish. If they take longer, the fence is lifted again.
+/// `super::ddl_queue` then waits for them in the lock queue, and retries.
 const DRAIN: Duration = Duration::from_millis(100);
 
 /// While this exists, no global transaction holds or takes a lock in its tables.
@@ -43,8 +43,7 @@ pub struct Fence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Victim {
     Statement,
-    /// The global transaction fails, and the statement goes on. This is for DDL, which has already waited for its turn. That
-    /// transaction's wait is short.
+    /// The global transaction fails, and the statement goes on. This is for DDL, which has already waited for its turn.
     Transaction,
 }
 

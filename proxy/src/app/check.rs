@@ -16,8 +16,8 @@ use atone_proxy_config::{Config, Database};
 use serde_json::json;
 use std::io::Write;
 
-/// Prints the report. Returns true if every table is fully protected. With an application's `account`, only the
-/// tables that it may write count.
+/// Prints the report. Returns true if every database could be read, and none has a gap, an invalid counter or an invalid version
+/// column. Excluded tables do not fail it. With an application's `account`, only the tables that it may write count.
 pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<&str>) -> bool {
     let config = match config {
         Ok(config) => config,

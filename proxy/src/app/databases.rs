@@ -247,7 +247,8 @@ impl Databases {
         }
         result?;
 
-        // No server may be served under two names. `primary` is the identity of the server that a backend has reached.
+        // No server may be served under two names, because global locks are kept by name, and one row could then be locked twice.
+        // `primary` is the identity of the server that a backend has reached.
         let mut seen = BTreeMap::new();
         for database in wanted.iter().filter(|database| !database.read_only) {
             let new =
@@ -319,8 +320,9 @@ impl Databases {
     }
 
     /// Prepares an opened database. With an embedded coordinator, it takes a lock in the database that keeps out a second proxy
-    /// with its own embedded coordinator. It does not for a replica, or if this proxy already serves a database of the same
-    /// lineage.
+    /// with its own embedded coordinator. A replica needs no such lock. Nor is it taken here if this proxy already serves a
+    /// database of the same lineage, as when a reload replaces one: the old backend still holds the lock, so the attempt would
+    /// fail. The task `keep` takes it once it is free.
     async fn claim(
         &self,
         config: &Database,
@@ -429,7 +431,8 @@ impl Databases {
         }
     }
 
-    /// Applies a prepared change. Removed and changed databases drain their sessions first.
+    /// Applies a prepared change. A removed or replaced database stops accepting clients at once. Its sessions drain in the
+    /// background, while its replacement already serves.
     pub(crate) fn change(&mut self, mut change: Reconfiguration, coordinators: &mut Coordinators) {
         for one in change.gone.iter().filter_map(|name| self.databases.remove(name)) {
             one.closing.cancel();

@@ -1,6 +1,8 @@
 //! `atone coverage`: which writes run in global transactions, and which do not.
 //!
-//! A write is *tagged* if it has an xid. The proxies count the writes, and the coordinator collects their counts.
+//! A write is *tagged* if it has an xid, and *refused* if the proxy has not let it run. The proxies count the writes, and the
+//! coordinator collects their counts. Once a proxy has seen too many distinct statements, it counts new ones together, without a
+//! text. They show as `(others)`.
 
 use super::Shown;
 use super::http::{CallError, Server};
@@ -68,7 +70,8 @@ fn report(answer: &api::Coverage) -> String {
     text + &summary + &unrouted(&answer.unrouted_requests) + &missing_proxies(&answer.missing_proxies)
 }
 
-/// The section on writing HTTP requests that have matched no route of a gateway. It is empty if there are none.
+/// The section on writing HTTP requests that have matched no route of a gateway. A *gateway* is a proxy's HTTP listener, which
+/// runs the requests on its configured routes in global transactions. The section is empty if there are no such requests.
 fn unrouted(requests: &[api::UnroutedRequest]) -> String {
     if requests.is_empty() {
         return String::new();

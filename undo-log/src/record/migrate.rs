@@ -6,7 +6,7 @@
 //! | Version | Adds |
 //! |---|---|
 //! | 2 | Each change's new key |
-//! | 3 | Columns with labels, in the same layout |
+//! | 3 | Columns with labels, such as an ENUM, in the same layout |
 //! | 4 | Nothing: this number marks the proxy's signed wrapper around a record |
 //! | 5 | The orphans |
 //! | 6 | New rows among the orphans, in the same layout |
@@ -14,8 +14,9 @@
 //! | 8 | The large objects |
 //! | 9 | The writer's time zone |
 //!
-//! *Orphans* are rows that the undo restores although their foreign keys do not hold. A new row among them was such a missing
-//! parent, and the undo deletes it without its children. `UndoRecord` describes the other parts.
+//! *Orphans* are rows that the undo handles without foreign key checks. An existing row is one if its parent was missing before
+//! the branch, and the undo restores it all the same. A new row is one if older rows already referenced it, and the undo deletes
+//! it without those children. `UndoRecord` describes the other parts.
 
 use super::reader::Reader;
 use super::{Change, UndoRecord};

@@ -7,8 +7,9 @@
 //! * Another session of this proxy wants one of its keys. The hold is sent just before that session's request.
 //! * DDL closes a table to new writers, and must wait for its present users.
 //! * A new stream to the leader begins, as after an election.
-//! * Other proxies serve the same database, and the hold has lasted for [`SEND_AFTER`]. The feed then tells them. Before that, two
-//!   first users of a key can meet in the database, where the checks after a statement and at its commit handle them.
+//! * Other proxies serve the same database, and the hold has lasted for [`SEND_AFTER`]. The feed then tells them. Until then,
+//!   sessions of two proxies can both hold a key and both run. That is safe, because the checks after a statement and at its
+//!   commit still find any conflict.
 //!
 //! Mutexes are locked in this order: the `Registry`, then those of a leader that runs in this process, then the view's.
 //!
@@ -39,8 +40,9 @@ const MAX_HOT_REQUEST: usize = 100;
 /// The caller's reasons to reserve at the leader. Conflicts among this proxy's own reservations are found in this module.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rivalry {
-    /// The view shows that another transaction has one of the keys, or an election may hide that. The request then goes to the
-    /// leader, even if none is connected yet.
+    /// The view shows that another transaction has one of the keys. Or this proxy has just lost its leader, and other proxies may
+    /// be locking keys at a new one, which the view cannot show. The request then goes to the leader, even if none is connected
+    /// yet.
     pub may_be_wanted_elsewhere: bool,
     /// No rival is known, but one may be unseen, as while DDL waits. The request goes to the leader if one is connected, and is
     /// otherwise a hold.

@@ -22,7 +22,8 @@ pub(super) struct Branch {
     pub(super) session: u64,
     /// When the view learned of its registration.
     pub(super) registered_at: Moment,
-    /// A moment after its local commit. [`Moment::FUTURE`] until it has reported its changes, which it does only then.
+    /// When the view learned of its `changes`, or [`Moment::FUTURE`] until then. A branch reports them only after its local
+    /// commit, so it had committed by this moment.
     pub(super) reported_at: Moment,
     /// When this proxy first heard of it.
     pub(super) known_since: Instant,

@@ -1,7 +1,8 @@
 //! The cache of table descriptions.
 //!
-//! A description is trusted for a second. After that, an unchanged schema version renews it, which costs far less than
-//! reading it again. Once a local transaction has used a table, the server's locks prevent changes to it.
+//! A description is trusted for a second. After that, an unchanged schema version renews it, which costs far less than reading it
+//! again. So a write may be captured by a description that is just out of date. Once a local transaction has used a table, the
+//! server's locks prevent changes to it, and phase one checks the definition again before it commits.
 //!
 //! A *description* is what the proxy has read of a table's definition. The *schema version* is a cheap value that changes with
 //! that definition (`super::schema_version`). Renewals end `MAX_AGE` after the definition was read, and it must then be read

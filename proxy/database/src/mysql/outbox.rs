@@ -20,7 +20,8 @@ pub(crate) const SYNTAX: Syntax = Syntax {
     insert: ("INSERT IGNORE INTO", ""),
     // `WHERE token IN (…)` follows. Both DELETEs use the multi-table form, which accepts an index hint.
     delete_barriers: "DELETE atone.barrier FROM atone.barrier FORCE INDEX (PRIMARY)",
-    // The prefix of a statement that must use indexes. MySQL needs none, because `outbox_by` puts a hint after the table's name.
+    // The prefix of a statement that must use indexes. The planner might not choose them, because its statistics lag behind a
+    // growing backlog. MySQL needs no prefix, because `outbox_by` puts a hint after the table's name.
     by_index: "",
     outbox_by: |index| format!("atone.outbox FORCE INDEX ({index})"),
     // With `outbox_by`, this makes `DELETE atone.outbox FROM atone.outbox FORCE INDEX (PRIMARY) WHERE id IN (…)`.

@@ -3,8 +3,9 @@
 //! The analysis of stored code uses them to find the rows that a statement may choose through a view, routine or trigger.
 //!
 //! The analysis passes a statement's constants on to parameters, and to the columns of a trigger's `NEW` row. So those columns
-//! count as the trigger's parameters. A parameter's `ValueType` says which constants arrive unchanged. It is `None` if any may
-//! change.
+//! count as the trigger's parameters. The server converts a constant to the parameter's type, which may change it, as when 1.5
+//! becomes the integer 2. A parameter's `ValueType` says which constants arrive unchanged. With `None`, no constant is certain
+//! to.
 
 use atone_sql::{
     condition::ValueType,
@@ -16,7 +17,8 @@ use std::collections::HashMap;
 
 /// One row for each parameter: the schema, name and kind of its routine, and then its own name, type, collation and mode (IN, OUT
 /// or INOUT). `COLUMNS` gives rows of the same form for a table with triggers, with the table in place of the routine, and a
-/// column's `EXTRA` in place of the mode. The code calls the routine or table the `owner`.
+/// column's `EXTRA` in place of the mode. The code calls the routine or table the `owner`. On MySQL `ROUTINE_TYPE` is an ENUM,
+/// which `CONCAT` turns into plain text.
 const PARAMETERS: &str = "SELECT SPECIFIC_SCHEMA, SPECIFIC_NAME, CONCAT(ROUTINE_TYPE), PARAMETER_NAME, DTD_IDENTIFIER, COLLATION_NAME, \
     PARAMETER_MODE FROM information_schema.PARAMETERS WHERE SPECIFIC_SCHEMA NOT IN ('sys', 'mysql') AND PARAMETER_NAME IS NOT NULL \
     ORDER BY ORDINAL_POSITION";
@@ -55,9 +57,9 @@ impl Declarations {
             }
             let value_type = match (ValueType::of_mysql(&declared_type, collation.as_deref()), mode.as_str())
             {
-                // An input parameter, or a column without an `EXTRA`.
+                // An input parameter, or a column whose `EXTRA` is empty or the word NULL.
                 (value_type, "" | "in" | "null") => value_type,
-                // The server replaces a 0, so only positive numbers arrive unchanged.
+                // The server replaces a 0 with a generated key, so only positive numbers arrive unchanged.
                 (Some(ValueType::Integer(_, greatest)), "auto_increment") => {
                     Some(ValueType::Integer(1, greatest))
                 }

@@ -14,9 +14,10 @@
 //! 3. A query for the session's temporary objects. If they are not as they were before the call, they are all dropped. So the
 //!    code gains nothing by altering the function.
 //!
-//! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it. The server
-//! keeps a lock on each function that is dropped, which would fill its lock table. And each look-up of a replaced function steps
-//! over all its earlier versions, which would make the undo's time quadratic.
+//! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it, for two
+//! reasons. Until the transaction ends, the server keeps a lock on each function that is dropped, so a new function for each call
+//! would fill its lock table. And each look-up of a replaced function steps over all its earlier versions, which would make the
+//! undo's time quadratic.
 //!
 //! `Texts` says where a function gets its statements. With `InBody` they are part of it, so the server keeps their plans. With
 //! `InArguments` each call passes them, so one function serves many statements.
@@ -268,7 +269,8 @@ impl Session {
         call: &Call<'_>,
         runner: &Runner,
     ) -> Result<Vec<Row>, BackendError> {
-        // The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
+        // `runner.settings` sets those of the client session that wrote the rows, such as its time zone. They are set around the
+        // call and not in the function, because the server checks a parameter's domain before it enters the function.
         let begin = Request::command(format!("SAVEPOINT as_owner; {}", runner.settings));
         let release = Request::command("RELEASE SAVEPOINT as_owner");
         let error = match self.call_between(vec![begin], call, Some(release)).await {

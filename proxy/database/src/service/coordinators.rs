@@ -6,7 +6,8 @@
 //!
 //! The row has a second use. A proxy that has lost the leader learns from it whether a *peer*, another proxy of the same
 //! database, still reaches one. Each proxy keeps setting the column `seen` to the current time. During an *outage*, in which it
-//! has no leader, it writes a time `LEADERLESS_LAG_S` seconds in the past. So a newer time shows that a peer has a leader.
+//! has no leader, it must go on, or the row would expire and another cluster could take over. But it then writes a time
+//! `LEADERLESS_LAG_S` seconds in the past. So a newer time shows that a peer has a leader.
 //!
 //! Each parameter `now` is a `LogPosition`: the cluster's id, the last log index that its leader has applied (`entry`), and a
 //! random id of that period of leadership (`run`). `Known` is the stored row. The cluster that it names is the database's

@@ -1,5 +1,6 @@
-//! RocketMQ's remoting protocol: `length 4 | header length 4 | JSON header | body` (sizes in bytes). A connection has one
-//! request at a time, so a cancelled request only costs its connection.
+//! RocketMQ's remoting protocol: `length 4 | header length 4 | JSON header | body` (sizes in bytes). `length` counts all that
+//! follows it. A connection has one request at a time, and is reused only after the response. So a cancelled request drops its
+//! connection, and disturbs no other request.
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -74,6 +75,8 @@ impl Remoting {
             signature = BASE64_STANDARD.encode(signer.sign());
             fields.insert("Signature", &signature);
         }
+        // `opaque` is the id that a response repeats. It can stay 0, because a connection has one request at a time. `flag` 0
+        // marks a request that expects a response.
         let header = json!({ "code": code, "language": "OTHER", "version": 0, "opaque": 0, "flag": 0, "extFields": fields }).to_string();
         let lengths =
             [4 + header.len() + body.len(), header.len()].map(|length| (length as u32).to_be_bytes());

@@ -106,8 +106,8 @@ pub(super) struct Memory {
 impl LockTable for State {
     /// The holders of keys in the table or resource that this fence key stands for, each with its status and its first key.
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
-        // For the whole resource, look through the transactions: the undecided ones (`active`), and the decided ones that are
-        // still in phase two (`unfinished`). For one table, look through its locks.
+        // Queued DDL waits for these holders. For the whole resource, look through the transactions: the undecided ones
+        // (`active`), and the decided ones that are still in phase two (`unfinished`). For one table, look through its locks.
         if key.table() == FENCE {
             let first = |(xid, tx): (Xid, &Transaction)| {
                 let branches = tx.branches.values().filter(|branch| branch.resource == **resource);
@@ -116,7 +116,7 @@ impl LockTable for State {
                 Some((xid, tx.status(), Lock { resource: resource.clone(), key }))
             };
             // A transaction whose rollback is blocked is left out. It may never finish, and its rows may be in a table that the
-            // waiter does not use.
+            // DDL does not use. A fence, if the DDL raises one afterwards, makes its own check for global locks.
             return self
                 .active()
                 .chain(self.unfinished())
@@ -277,8 +277,9 @@ impl Memory {
         undo_key: Option<UndoKey>,
         now: Instant,
     ) -> bool {
-        // The task of a signed branch carries the key that verifies its undo record. If the state no longer has that key, the
-        // branch has just finished, and its job is about to be removed.
+        // A branch is `signed` if it was registered with a key for its undo record. Its task carries that key, so that the proxy
+        // can verify the record. If the state no longer has that key, the branch has just finished, and its job is about to be
+        // removed.
         let Some(job) = self.jobs.table.get(&key) else { return false };
         if target.signed != undo_key.is_some() {
             return false;

@@ -81,7 +81,8 @@ pub struct Failure {
 pub enum FailureKind {
     /// The next attempt may succeed.
     Failed,
-    /// The service answered 409 Conflict. After a saga's action, this is final.
+    /// The service answered 409 Conflict. A saga's action is then not retried, which the leader decides without
+    /// `Policy::gives_up`. Any other call is retried as after `Failed`.
     Declined,
     /// The service answered 425 Too Early, because it is still at work. Or its target is not configured yet.
     InProgress,

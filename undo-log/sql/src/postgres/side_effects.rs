@@ -51,7 +51,8 @@ impl Object {
     fn may_read_tables(&self) -> bool {
         let Role::Routine { body, only_computes: false, .. } = &self.role else { return false };
 
-        // A body in SQL's standard form has no text here.
+        // The catalog has no text for a body in SQL's standard form (`BEGIN ATOMIC` or `RETURN`), so an empty body may read
+        // anything.
         body.is_empty() || words(body).any(|word| matches!(&*word, "from" | "table" | "execute"))
     }
 }
@@ -101,7 +102,7 @@ pub struct Reached {
     pub local: Hidden,
     /// The same inside one. Locks on written rows do not count there, because those rows get global locks anyway.
     pub global: Hidden,
-    /// It reaches a routine that is known to write, explicitly or not.
+    /// It reaches a routine whose body may write. Unlike `Hidden::writes`, this includes a plain call such as `SELECT audit()`.
     pub leads_to_write: bool,
     /// It is a SELECT that calls user functions, and all functions of those names only compute a value from their arguments.
     pub only_computes: bool,
@@ -472,6 +473,8 @@ impl<'o> Index<'o> {
             let is_plain_routine = matches!(object.role, Role::Routine { like_column: false, .. });
             let bodies =
                 if is_plain_routine && routine_use == Use::Call { &self.by_call } else { &self.by_word };
+            // Bodies are indexed by lower-case words, so the name is split in the same way. For a name with several words, such
+            // as `"Open Orders"`, the last one stands for it.
             if let Some(name) = words(&object.name).last() {
                 pending.extend(bodies.get(&name).into_iter().flatten());
             }

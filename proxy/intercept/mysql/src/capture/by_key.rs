@@ -129,8 +129,9 @@ pub(crate) async fn capture_by_key(
         batch.payload.extend_from_slice(query.as_bytes());
     }
 
-    // Run it. In autocommit, also get the server's count of opened tables. An unchanged count is a cheap proof for the commit
-    // that no DDL has run.
+    // Run it. In autocommit, also get the server's count of opened tables. DDL closes its table, so the next use of that table
+    // raises the count. An unchanged count therefore proves cheaply to the commit that the table's definition is still the known
+    // one.
     let (mut leading, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
 
     // `split` takes the results from the write's own onward, so the last one left in `leading` is the before image.

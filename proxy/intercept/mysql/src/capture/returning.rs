@@ -23,7 +23,8 @@ use std::io;
 /// How often the query `LAST_ID` is retried after a KILL QUERY that was meant for the INSERT.
 const MAX_RETRIES: usize = 10;
 
-/// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings.
+/// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings. `LIMIT 1` makes it return
+/// its row even if the session has set `sql_select_limit` to 0.
 pub(crate) const LAST_ID: &str = "SELECT LAST_INSERT_ID() LIMIT 1";
 
 /// Runs the command unchanged and buffers its rows. `generated` says that the server generates keys for the new rows.
@@ -34,6 +35,8 @@ pub(crate) async fn run_returning(
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
     // Send the command between at most two queries: one for the `step` between generated keys, and one for the first such key.
+    // MySQL has no RETURNING and rejects the command, so only MariaDB is asked for that key. `reads_settings` would add a query
+    // for the session's settings.
     let before: &[&str] = if job.plan.needs_step() { &[STEP_QUERY] } else { &[] };
     let behind: &[&str] = if generated && link.mysql.is_mariadb() { &[LAST_ID] } else { &[] };
     let reads_settings = false;

@@ -87,7 +87,9 @@ pub(crate) async fn run_and_check(
         _ => job,
     };
 
-    // Run it while the service account holds those rows. An autocommit write whose text excludes them needs no hold.
+    // Run it while the service account holds those rows. The hold also keeps the write from leaving row locks on them, with which
+    // an open transaction would block their undo. An autocommit write frees its locks soon, so it needs no hold if its text
+    // excludes the rows.
     let text_excludes_rows = planned.is_some();
     let hold = if text_excludes_rows && job.autocommit { None } else { skipped.hold(link).await };
     let (ran, was_held) = Hold::run_while_held(hold, capture_and_run(link, branch, job)).await;

@@ -38,7 +38,8 @@ pub struct Connected {
     pub database: Packets,
     /// The client's handshake response.
     pub(crate) answer: Answer,
-    /// The client sends query attributes, whether or not the server has them.
+    /// The client sends query attributes, whether or not the server supports them. The proxy always offers them, because they can
+    /// carry an xid.
     pub(crate) attributes: bool,
     /// The authentication plugin in use, with the server's nonce. A later COM_CHANGE_USER needs them.
     pub(crate) method: Method,
@@ -71,7 +72,8 @@ pub(crate) async fn authenticate(
     let mut reply = tokio::select! {
         biased;
         reply = client.lone_packet(HANDSHAKE_LIMIT) => reply?,
-        // A client that stays silent must give its place to one that waits.
+        // A client that stays silent must give its place to one that waits. The error has the sequence id 2, as the reply to a
+        // handshake response would.
         () = ticket.displaced() => {
             client.send(&error::too_many_connections(Full::Unauthenticated), 2).await?;
             return Ok(None);
@@ -121,7 +123,9 @@ pub(crate) async fn authenticate(
     };
 
     // Relay the authentication. Compression starts only after it. The client's response may already hold the password. If only
-    // one of the two connections (`legs`) is encrypted, `first_may_pass` refuses a form of it that does not suit the other.
+    // one of the two connections (`legs`) is encrypted, that may be the wrong form for the server: `sha256_password` sends clear
+    // text under TLS, and RSA-encrypted text otherwise. `first_may_pass` refuses that plugin then. It also refuses a clear-text
+    // plugin on an unencrypted connection to the server, unless the configuration allows that.
     let plugin = answer.plugin.as_deref().unwrap_or(greeting.plugin());
     let mut method = Method::new(plugin, greeting.nonce());
     if !method.first_may_pass(legs(frontend, &client, &database)) {

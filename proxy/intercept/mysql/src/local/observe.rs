@@ -23,9 +23,9 @@ pub(crate) async fn observe_local(
     let plan = statement.plan();
     note_effect(link, statement);
 
-    // With `local_writes = "pass"`, local writes are not checked. Only LOCK TABLES and the parameter types of a bulk execution
-    // are followed then. A later execution may omit those types. `session_text` is empty if the text cannot change the session's
-    // state.
+    // With `local_writes = "pass"`, local writes are not checked. Only LOCK TABLES and parameter types are followed then. A later
+    // execution, perhaps in a global transaction, may omit those types. `Link::begin_execution` records them for an ordinary
+    // execution, which leaves the bulk ones. `session_text` is empty if the text cannot change the session's state.
     if !link.resource.checks_writes {
         if command.code() == command::STMT_BULK_EXECUTE {
             link.statements.note_types(&command.payload, link.server.has_attributes());
@@ -39,7 +39,8 @@ pub(crate) async fn observe_local(
     let depth = plan.inspection(has_writes_or_locks);
     let may_need_check = depth != Inspection::None || plan.may_lock();
 
-    // A command other than a text query needs nothing more if it has no SQL, or if the proxy will only relay it.
+    // A command other than a text query needs nothing more if it has no SQL, or if the proxy will only relay it. A read that
+    // looks plain may still need a check if the database has views that write or lock (`had_writing_views`).
     let may_use_writing_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
     if !command.is_query() && (plan.text().is_empty() || (!may_need_check && !may_use_writing_view())) {
         return Ok(statement.sql.clone());
@@ -81,6 +82,8 @@ fn note_effect(link: &mut Link, Statement { command, body, sql }: &Statement) {
         }
     }
 
-    // A stored function or trigger may create a temporary table, so the session may have to forget which names are real tables.
+    // A stored function or trigger may create a temporary table, which would hide a real table of the same name. So the session
+    // forgets which names are real tables, unless the statement certainly runs no stored code. The closure says whether a view
+    // may call such code.
     link.settings.note_unchecked(plan, || link.mysql.catalog.had_writing_views());
 }

@@ -50,7 +50,7 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
 
     // In a text with several statements, the options concern only the first. So such a text is lexed again as a whole, and each
     // statement is read by itself once the text has been split. A text with a version comment (`/*! … */`) is lexed as a whole
-    // too. Both are looked for only in a text without a template.
+    // too. Neither kind of text gets a template, so `is_one` is needed only if there is none.
     let is_one = || split(text, mode).is_ok_and(|parts| parts.len() == 1) && is_unconditional(text, mode);
     if lexed.template.is_none() && !is_one() {
         return (Lexed::of(text, stream(text, mode), Dialect::MySql), None);

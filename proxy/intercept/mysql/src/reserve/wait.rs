@@ -96,8 +96,8 @@ pub(crate) struct KeyWait<'a> {
     pub tables: &'a [Keyed],
     /// When the statement began. Its timeouts count from then.
     pub begun: Instant,
-    /// Whether the statement sees these rows, or an undecided change hides them from it. A wait for hidden rows lasts at least 1
-    /// ms, even with a timeout of zero.
+    /// Whether the statement sees these rows, or an undecided change hides them from it. The statement will not lock hidden rows,
+    /// so a lock error for those must come from this wait. It therefore lasts at least 1 ms, even with a timeout of zero.
     pub kind: Wait,
 }
 
@@ -177,7 +177,8 @@ pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option
         return Ok(None);
     }
 
-    // A value beyond the longest lock wait counts as not set.
+    // `lock_wait::read` parses milliseconds, and fails for a value above the longest wait that Atone allows. Such a value counts
+    // as not set. The empty name would only appear in the discarded error.
     let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
     let atone_lock_wait = setting(0).unwrap_or(link.resource.lock_wait);
     let innodb_lock_wait = setting(1).unwrap_or(Duration::MAX);
@@ -209,8 +210,9 @@ pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: Wait
 
 /// Reserves keys between two runs of a statement that has been rolled back. Returns whether it has got them.
 ///
-/// It gives up the failed run's reservations, and requests those keys again together with `locks`. A request leaves out the keys
-/// that are reserved already, so it would otherwise not wait for a global lock on one of those.
+/// It gives up the failed run's reservations, and requests those keys again together with `locks`. A reservation is only a place
+/// in a queue, so another transaction's trigger or cascade may have got the global lock on a reserved key. A request skips keys
+/// that are still reserved, and would not wait for that lock.
 pub(crate) async fn await_keys(
     link: &mut Link,
     tx: &mut Transaction,

@@ -9,8 +9,9 @@
 //! Outside one, the read must be first in its implicit transaction, which is rolled back. A `Rewind` is one of these two ways to
 //! *take a run back*. If the session kept the locks, it would block the undo of those rows for as long as the client likes.
 //!
-//! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may lock a
-//! job that has just arrived. It then waits for that job without the row lock.
+//! A *poll* may be taken back too. That is a locking read with LIMIT and without SKIP LOCKED, for which the proxy has just found
+//! no matching row, and so has reserved no key. If an undecided job arrives before the read runs, the read locks it. The session
+//! then takes the run back, waits for the job's global lock without holding its row lock, and runs the read again.
 
 use super::rewritten::Rewritten;
 use crate::{
@@ -62,7 +63,8 @@ impl<'a> RepeatableRead<'a> {
         Self { read, purpose: Purpose::Skipping, rewind: rewind.ok(), hold: None }
     }
 
-    /// Queues a read that polls an empty queue. `None`: it is not in a block, so it runs once, like any other read.
+    /// Queues a read that polls an empty queue. A poll is taken back only by a savepoint. `None`: it can have none, as outside a
+    /// block. It is queued all the same, and runs once like any other read.
     pub(super) async fn polling(
         link: &mut Link,
         txn: &mut Transaction,

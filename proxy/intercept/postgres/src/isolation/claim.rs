@@ -4,8 +4,8 @@
 //! committed locally, so its job looks free, although it may still be undone. The service account therefore locks the queue's
 //! undecided rows while the claim runs, and the database skips them itself. Those locks of the service account are a *hold*.
 //!
-//! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply. If one is
-//! undecided, the claim is rolled back, which frees its row locks, and runs again.
+//! Another branch may commit locally after the hold's rows were chosen, so the rows that the claim has written are checked before
+//! the client gets its reply. If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
 //!
 //! For each run the session calls `begin_run`, runs the statement, and calls `end_hold` and `check`. An `Execution` is the
 //! statement with its parameters. It `is_simple` if it came in a simple Query, and otherwise has a portal of the client.
@@ -41,8 +41,9 @@ const SAVEPOINT: &str = "atone claim";
 /// The most rows of a table that are locked before a run.
 const MAX_HELD_ROWS: usize = MAX_LISTED_KEYS;
 
-/// Rows that are being undone are not locked, because the locks of many workers could starve the undo. A claim waits this
-/// often and this long for them. At REPEATABLE READ, an undo after its snapshot would fail it.
+/// Rows that are being undone are not locked, because the locks of many workers could starve the undo. Instead the claim waits
+/// for the undo, by polling at most `UNDO_POLLS` times, `UNDO_POLL` apart. At REPEATABLE READ, it would get a serialization error
+/// for a row that is undone after its snapshot.
 const UNDO_POLLS: usize = 20;
 
 const UNDO_POLL: Duration = Duration::from_millis(10);
@@ -76,7 +77,7 @@ struct Checkpoint {
 /// resolved.
 pub(crate) fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
     let mut names = match statement.class() {
-        // Shared locks would not make it skip anything.
+        // The hold takes shared row locks. A read FOR SHARE does not conflict with those, so it would skip nothing.
         Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
         // `Counted::Plain` includes writes within WITH, and reads that call a function which may write.
         Class::Write(_) | Class::Locking(_) | Class::Counted(Counted::Plain) => {
@@ -203,6 +204,7 @@ impl Claim {
         // A reply of which the client has got a part cannot be taken back.
         let is_unsent = link.reply.overflows == before.reply_overflows;
         let conflict = self.conflict(link, txn, before.changes.unwrap_or(0)).await;
+        // If the search has failed, the client gets that error in place of the run's reply.
         if conflict.is_err() && is_unsent {
             link.reply.bytes.truncate(before.reply_length);
         }

@@ -84,8 +84,8 @@ pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: 
     }
 }
 
-/// Whether the statement is a read for which the counters must prove that it writes nothing. That never holds while the session's
-/// local writes are checked. In a global transaction it holds for every read, except:
+/// Whether the statement is a read for which the counters must prove that it writes nothing. Only a global transaction needs that
+/// proof, because its capture must be complete. There it is needed for every read, except:
 ///
 /// * SHOW. It takes no snapshot, so the client may send SET TRANSACTION after it. A query of the proxy would prevent that.
 /// * A SELECT that the catalog shows to be harmless, in a local transaction that has joined by a tag. Before that transaction's
@@ -110,7 +110,8 @@ pub(crate) fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: 
         !link.block.is_open() && !txn.writes.may_have_written() && !txn.writes.counters.are_expected();
     if procedure && is_first && txn.checks_local_writes(link) {
         // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline, so no baseline query may
-        // precede it. Zero then serves as the baseline of all tables, and `begin_counting` queues nothing.
+        // precede it. Zero then serves as the baseline of all tables, and `begin_counting` queues nothing. The counts may still
+        // include the session's earlier transactions, so this can report too many changed tables, but misses none.
         txn.writes.counters.begin_without_baseline();
     }
     begin_counting(link, txn);

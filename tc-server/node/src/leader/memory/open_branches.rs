@@ -56,8 +56,9 @@ enum Link {
     /// The proxy has a stream, and has sent its list.
     ///
     /// `logged` says that this leader has logged it as a reporter since that list arrived, so its open branches need no further
-    /// log write. An older entry is not enough, because a later leader may have taken over and got a list already. The new write
-    /// rules that out, since it succeeds only while this node still leads.
+    /// log write. An older log entry is not enough. This node may have been deposed unawares, and the proxy may have sent the new
+    /// leader a list that lacks the coming branch. That leader would then commit without waiting for it. The new write rules that
+    /// out, since it succeeds only while this node still leads.
     Connected {
         session: SessionId,
         logged: bool,

@@ -108,10 +108,12 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unparsed,
         // One DDL statement.
         "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE" if !has_inner_semicolon() => ddl(),
-        // A trigger with a compound body and nothing after it.
+        // A trigger with a compound body and nothing after it. It is DDL on its table, because an undo would fire the new
+        // trigger.
         "CREATE" if ends_with_end(text, all) && defines_trigger() => ddl(),
-        // The semicolons are taken for those of a routine's body. A real multi-statement such as `DROP TABLE a; UPDATE …` is not
-        // missed by that: `statement::route` splits it, or has it checked as `Unparsed` or fenced, without asking for this kind.
+        // The text has inner semicolons, which are assumed to belong to a routine's body. `statement::route` handles a real
+        // multi-statement such as `DROP TABLE a; UPDATE …` without asking for this kind. It splits the text, checks it as
+        // `Unparsed`, or runs it under a *fence*, which keeps global transactions out of its tables meanwhile.
         "CREATE" | "ALTER" | "DROP" => Kind::Commits(Commits::Perhaps),
         // Several statements, or one that does not start with a word.
         _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
