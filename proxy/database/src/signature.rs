@@ -1,8 +1,10 @@
-//! Signed undo records. Applications insert their own undo records, and the service account applies them, so it must
-//! not trust a row of the undo table by itself.
+//! Signed undo records. The proxy inserts a record on the application's own connection, so every application account has the
+//! right to insert into the undo table. The service account applies the records with its greater rights, so it must not trust a
+//! row of that table by itself.
 //!
-//! Format: the version byte 4, an HMAC-SHA-256, and a record of another version. The HMAC covers the xid, the branch id,
-//! the resource name and that record. Its key is kept by the coordinator, with the branch.
+//! Format: the version byte 4, an HMAC-SHA-256, and then the unsigned record, which begins with a version byte of its own. That
+//! is never 4, so the first byte tells the two forms apart. The HMAC covers the xid, the branch id, the resource name and that
+//! record. Its key is kept by the coordinator, with the branch.
 
 use atone_protocol::{BranchId, UndoKey, Xid};
 use atone_undo_log::record::{Environment, UndoRecord};

@@ -85,7 +85,8 @@ impl InterruptGate {
         self.state.lock().await.cycle.clone()
     }
 
-    /// Closes the gate. Returns true if an interrupt was sent, or abandoned midway. It may then have arrived too late for the statement.
+    /// Closes the gate. Returns true if an interrupt was sent, or abandoned midway. It may then have arrived too late for the
+    /// statement, and could hit the next one. A MySQL session absorbs it with a ping, and PostgreSQL discards it by itself.
     ///
     /// An attempt that ended with an error does not count, because it has usually sent nothing. The exception is a service
     /// connection that breaks after sending, which this does not detect.

@@ -5,7 +5,8 @@
 //! set. While the lease lasts, its local writes to other tables run *unchecked*.
 //!
 //! A table gets its first lock only after every lease holder has seen it in the set and has finished its unchecked statements on
-//! it, or has lost its lease. An open transaction need not end: it holds the locks of the rows it wrote.
+//! it, or has lost its lease. The local transactions of those statements may stay open. Their row locks keep any global
+//! transaction from the rows that they have written.
 
 use std::time::Duration;
 

@@ -6,7 +6,8 @@
 //!
 //! There are three remedies:
 //!
-//! * `restore` overwrites the other changes of the branch's columns.
+//! * `restore` writes the before images back into the columns that the branch has changed, over whatever others have written
+//!   there since.
 //! * `difference` subtracts from each numeric column what the branch has added to it.
 //! * `keep-current` undoes nothing.
 //!

@@ -1,8 +1,8 @@
 //! The client's calls for failed writes and their repetitions.
 //!
 //! An application may swallow an error of Atone, such as a lock timeout, and commit without that write. So a *strict* transaction
-//! cannot commit after Atone has failed one of its writes, until the application has repeated that write. See
-//! `atone_protocol::failed_writes`.
+//! cannot commit after Atone has failed one of its writes, until the application has repeated that write. Transactions are strict
+//! by default. See `atone_protocol::failed_writes`.
 
 use super::{CallError, Client, TIMEOUT, open_branches::CLOSE_TIMEOUT};
 use atone_protocol::Xid;
@@ -11,8 +11,8 @@ use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 
 impl Client {
-    /// Has the coordinator record these failed writes, and waits for that. During an outage it may take minutes. An error is only
-    /// logged: no transaction stays undecided for longer than the timeout.
+    /// Has the coordinator record these failed writes, and waits for that. During an outage it may take minutes. The request is
+    /// repeated for up to `CLOSE_TIMEOUT`. No transaction stays undecided for longer than that, so an error is only logged.
     pub async fn writes_failed(&self, failed: WritesFailed) {
         let xid = failed.xid;
         if let Err(error) = self.call(Request::WritesFailed(failed), CLOSE_TIMEOUT).await {

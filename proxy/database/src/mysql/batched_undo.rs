@@ -1,4 +1,5 @@
-//! The two round trips of a batched undo on MySQL and MariaDB.
+//! The middle two of the four round trips of a batched undo on MySQL and MariaDB. The undo record is read before them, and the
+//! commit follows.
 //!
 //! The first locks and reads the rows. The second runs the reverse statements, marks the undo record as undone, and reads the
 //! rows again, so that the caller can verify them before it commits.
@@ -23,8 +24,9 @@ impl Tx {
         let mut results = self.batch(&statements).await?;
         let version = version::of(results.pop());
 
-        // The schema version is read last, when the tables are locked. Only an entry that was confirmed at another version must
-        // be compared with its table's definition.
+        // The *schema version* is a count on the server that changes after DDL (`super::version`). It is read last, when the
+        // tables are locked, so that no DDL can follow it. Only an entry that was confirmed at another version must be compared
+        // with its table's definition.
         for KeyedRows { entry, .. } in wanted.iter().filter(|rows| !rows.entry.confirmed.is_at(version)) {
             if !self.mysql.catalog.unchanged(&mut self.conn, entry).await.map_err(|e| self.wrap(e))? {
                 return Ok(None);

@@ -1,7 +1,8 @@
 //! Table descriptions from `information_schema`, cached for a second.
 //!
-//! `read` builds a table's `Entry` from its columns, unique keys, triggers and foreign keys. After a second, an unchanged schema
-//! version (`super::version`) renews the cached entry without reading all that again.
+//! `read` builds a table's `Entry` from its columns, unique keys, triggers and foreign keys. After a second, an unchanged *schema
+//! version* renews the cached entry without reading all that again. That version is a count on the server which changes after DDL
+//! (`super::version`).
 //!
 //! A *derived* key is one on a generated column or an expression: see `super::derived`.
 
@@ -257,7 +258,9 @@ pub(super) async fn read(
 
     // `locked_as` gives a parent table's name as lock keys have it.
     let parents = foreign_keys.parents.iter().map(locked_as).collect();
-    // An undo can check only those foreign keys itself whose columns are in its images.
+    // An undo may have to turn the server's foreign key checks off, and must then make them itself. It can do that only if all
+    // columns of those keys are in its images, so none may be generated. Only then does the entry get
+    // `suppressible_foreign_keys`.
     let checkable =
         table.as_ref().is_ok_and(|table| derived::links(table, &foreign_keys, &columns).is_empty());
     let mut entry = Entry {
@@ -481,7 +484,8 @@ fn describe(
             !nullable[part.column] && is_comparable
         })
     };
-    // A session cannot name every instant in its local time, so a key with a TIMESTAMP is the last choice.
+    // A key with a TIMESTAMP is the last choice. When the clocks go back, two instants have the same local time, so a session
+    // cannot name each of them.
     let has_timestamp =
         |key: &Key| key.parts.iter().any(|part| columns[part.column].kind == ColumnKind::Timestamp);
     let preferred = uniques.iter().position(|key| identifies_rows(key) && !has_timestamp(key));

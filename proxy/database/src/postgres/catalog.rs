@@ -48,12 +48,14 @@ struct Deferrable {
     queried_at: Instant,
 }
 
-/// Whether equal versions prove that an entry is still right. That is so only for a table without code or index expressions.
+/// Whether equal versions prove that an entry is still right. That is assumed only for a table without code or index expressions.
+/// Any other entry is read again in full, which is always correct.
 fn is_covered_by_versions(entry: &Entry) -> bool {
     let postgres = entry.as_postgres();
 
-    // The owner must be `trusted`, which means that the owner's code may run as the service account. That is not needed if the
-    // table has no place for code, or if the service account's statements on it run as the owner.
+    // Code of the table's owner must also be no danger to the service account. That holds in three cases: the owner is `trusted`,
+    // so that its code may run as that account; the table has no place for code; or the account's statements on it run as the
+    // owner.
     let is_safe_from_owner = postgres.trusted || postgres.is_simple || postgres.is_read_as_owner();
 
     // A `self_contained` table has no triggers, cascades or user functions. A `derived` key is one on an expression or a

@@ -34,7 +34,11 @@ use tokio_postgres::types::Type;
 /// the WITH query that lists the table and its partitions.
 ///
 /// Each row has the name, a condition on the row `t`, and the column if the constraint is a domain's. For a violating row, the
-/// condition of a CHECK or NOT NULL is true. That of a domain is never true, but its cast to the domain raises an error.
+/// condition of a CHECK or NOT NULL is true. That of a domain is never true, but its cast to the domain raises an error. The
+/// value is cast to the base type first, because the server does not check one that already has the domain's type.
+///
+/// `tableoid` limits a condition to the partition that has the constraint. A CHECK that is NOT ENFORCED is left out. `to_jsonb`
+/// reads `conenforced` without an error on the releases before 18, which lack that column.
 const UNVALIDATED: &str = "SELECT k.conname::text, format('t.tableoid = %s AND %s', k.conrelid, CASE k.contype \
         WHEN 'c' THEN 'NOT (' || pg_get_expr(k.conbin, k.conrelid) || ')' ELSE (SELECT format('num_nulls(t.%I) = 1', a.attname) \
         FROM pg_attribute a WHERE a.attrelid = k.conrelid AND a.attnum = k.conkey[1]) END), NULL \

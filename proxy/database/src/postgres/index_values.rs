@@ -41,7 +41,8 @@ struct Expression {
     position: Option<i32>,
     /// The SQL of the expression, predicate or collation.
     sql: Option<String>,
-    /// The expression may fail for rows that the index has never seen.
+    /// The table may have rows for which the server has never evaluated the expression, so that it may fail for them. That is so
+    /// if the index is invalid, or if other tables inherit from this one.
     may_fail: bool,
     /// The partition's constraint, if the index belongs to a single partition.
     partition_constraint: Option<String>,

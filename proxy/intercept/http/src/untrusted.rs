@@ -1,4 +1,5 @@
-//! Screens the xids in the headers of an HTTP client that is not in `trust_xid_from`, the gateway's list of trusted networks.
+//! Screens the xids in the headers of an HTTP client that is not in `trust_xid_from`, the gateway's list of trusted networks. The
+//! *gateway* is Atone's reverse proxy for HTTP, which runs an application's requests in global transactions.
 //!
 //! Such a client may not join a transaction. But if its xid is that of a running one, it expects to join. Without the xid, its
 //! request would commit even if that transaction rolls back, so it is refused. Any other xid is only dropped: a partner that uses

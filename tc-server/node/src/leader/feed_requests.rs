@@ -176,7 +176,9 @@ impl Leader {
             Err(why) => return refused(why),
         };
 
-        // The next leader must know of the lease, and a deposed one must not grant it. A proxy in this process has no other leader.
+        // The next leader must know of the lease, because its Registers must wait for it too. A deposed leader must not grant it.
+        // A proxy in this process has no other leader. `end_view_leases` is woken again after the entry is logged, because the
+        // lease may have ended in memory meanwhile, and that end must be logged too.
         let is_logged = |state: &State| delivery == Delivery::Direct || state.view_leases().contains(&holder);
         let confirmed = if self.node.read(is_logged) {
             self.node.linearize().await

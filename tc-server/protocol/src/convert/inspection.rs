@@ -1,7 +1,8 @@
 //! Conversion of inspected rows to and from protobuf.
 //!
 //! An *inspection* compares a branch's row images with the rows as they are now, for an operator. The domain types are documented
-//! in `crate::inspection`. Their field `becomes` has no protobuf form.
+//! in `crate::inspection`. Their field `becomes`, which says what an operator's resolution would make of a row, has no protobuf
+//! form. Only resolutions use it, and those travel as JSON.
 
 use crate::wire;
 use crate::{InspectedColumn, InspectedRow, Inspection};

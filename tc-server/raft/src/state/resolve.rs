@@ -60,14 +60,16 @@ impl State {
         self.status_reply(xid)
     }
 
-    /// Finishes a branch without a task or a call, because its database is lost or its target keeps failing.
+    /// Finishes a branch without a task or a call, because its database is lost, or the service that the coordinator calls for it
+    /// keeps failing.
     fn gone(&mut self, xid: Xid, branch: BranchId, by: &str, reason: &str, effects: &mut Effects) -> Reply {
         let how = Resolution::Gone;
         let must_act = self.must_act(xid, branch);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
 
-        // `must_act` says that the branch is the due step of a saga that can only go forward. That saga continues as if the
-        // step's action had succeeded.
+        // A *saga* is a series of calls to services, with a branch for each step. Once it has reached a step that cannot be
+        // compensated, it can only go forward. `must_act` says that such a saga waits for this branch. It then continues as if
+        // the step's call had succeeded.
         if must_act {
             Arc::make_mut(tx).record_event(
                 self.clock,

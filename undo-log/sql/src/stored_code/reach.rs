@@ -45,7 +45,8 @@ pub struct Parameter {
 pub struct Routine {
     /// Its body.
     pub code: Code,
-    /// Its parameters, up to the first that takes no argument.
+    /// Its parameters, as far as they match a call's arguments one by one. On PostgreSQL the list ends before the first OUT or
+    /// VARIADIC parameter.
     pub parameters: Vec<Parameter>,
     /// It may assign the variables that its caller passes.
     pub has_outputs: bool,

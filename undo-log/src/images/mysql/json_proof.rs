@@ -15,7 +15,8 @@ fn text_of(value: &str) -> String {
     format!("CAST({value} AS CHAR CHARACTER SET utf8mb4)")
 }
 
-/// An array with the type of each part of a JSON value.
+/// An array with the type of each part of a JSON value. The two paths find all members of objects and all elements of arrays, at
+/// any depth. `JSON_ARRAY` wraps the value, so that it is found as a part itself, even if it is a scalar.
 fn types_of(value: &str) -> String {
     format!(
         "(SELECT JSON_ARRAYAGG(JSON_TYPE(`atone part`)) FROM JSON_TABLE(JSON_EXTRACT(JSON_ARRAY({value}), '$**.*', '$**[*]'), \
@@ -28,7 +29,9 @@ fn types_of(value: &str) -> String {
 pub fn restorable(table: &Table, rows: &[&Row], column: usize) -> Option<Vec<String>> {
     let name = identifier(&table.columns[column].name);
 
-    // `rebuilt` is the SQL of the value that the undo would write.
+    // `rebuilt` is the SQL of the value that the undo would write. `MIN` gives 1 only if the test holds for all rows. The texts
+    // are compared as bytes, and not under a collation. `FOR UPDATE` reads the current rows instead of the snapshot, and the
+    // LIMIT overrides the session's `sql_select_limit`.
     let query = |rebuilt: &str, rows: &[&Row]| {
         Some(format!(
             "SELECT CAST(MIN({name} = {rebuilt} AND CAST({} AS BINARY) = CAST({} AS BINARY) AND {} = {}) AS BINARY) \

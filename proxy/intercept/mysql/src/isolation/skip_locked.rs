@@ -151,7 +151,8 @@ async fn hold_undecided(link: &mut Link, read: &Read<'_>, hold: &mut Option<Hold
 /// Adds the rows in `met` to the hold, which is begun if there is none. The service account locks those that have no row lock.
 /// Returns false if it cannot, or if the hold has reached its time limit.
 ///
-/// The last argument of `take` says that the read is FOR SHARE. Such a read skips only rows with an exclusive row lock.
+/// The last argument of `take` says that the read is FOR SHARE. Such a read skips only rows with an exclusive row lock, so the
+/// hold must then take exclusive ones.
 async fn hold_rows(
     resource: &Resource,
     read: &Read<'_>,

@@ -192,7 +192,8 @@ impl Search {
     /// For a table with a primary key: the columns of each unique key, including the `computed_keys`.
     ///
     /// A key that cannot be evaluated is an error if the INSERT overwrites, or if nothing else finds its rows. Otherwise it is
-    /// left out. The other keys then miss a row that has NULL in them, but the count of rows shows that later.
+    /// left out, and the rows are looked up by the remaining keys. Those cannot find a row that has NULL in each of them. The
+    /// capture notices that later, because it finds fewer rows than the server has inserted.
     fn by_keys(
         table: &Table,
         computed_keys: &[Key],
@@ -363,8 +364,9 @@ impl<C: Catalog> Planner<'_, C> {
             self.plan_column(table, text, &rows, column, position_in_list(column), pinning)
         };
 
-        // A table without any key (`takes_any_row`) gives no way to find a row. So an INSERT of mere values into it has all its
-        // columns evaluated, if their values can prove the rows' images.
+        // `is_keyless` means only that no key identifies a row. A table that `takes_any_row` also has no unique key, foreign key
+        // or AUTO_INCREMENT column, and so gives no way to find a row. So an INSERT of mere values into it has all its columns
+        // evaluated, if their values can prove the rows' images.
         let only_adds_values = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
         if only_adds_values
             && table.takes_any_row()

@@ -88,7 +88,8 @@ pub(crate) async fn change_user(
         AuthOutcome::Failed => return Err(End::Done),
     }
 
-    // The former settings say nothing about the new ones, so they must not serve as a prediction either.
+    // The proxy must query the settings again. It may normally *predict* them from the former ones, to save a round trip. Those
+    // say nothing about the new session, so they are forgotten too.
     link.settings.forget();
     link.settings.note_effect(scan::Effect::Everything, None);
     Ok(true)

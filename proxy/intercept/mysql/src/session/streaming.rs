@@ -1,7 +1,8 @@
 //! Lets a long result of a checked read reach the client before its end.
 //!
-//! The rows so far may leave whenever no undecided change concerns the read. Once a row has shown that the snapshot is taken, no later
-//! change can be in it, and the rest passes without a check.
+//! The rows so far may leave whenever no undecided change concerns the read. Once a row has shown that the snapshot is taken, no
+//! later change can be in it, and the rest passes without a check. Not every row shows that: `SELECT 1 UNION ALL SELECT n FROM t`
+//! may return its first row before it reads `t`.
 //!
 //! The client's socket holds the reply back, and asks a `Filter` what it may release whenever that filter `is_due`. `CheckedRows`
 //! is the filter for a read's first run. `RetypedRows` is the one for a read that is answered from before images. The *lock view*

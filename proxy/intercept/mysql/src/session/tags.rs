@@ -1,7 +1,8 @@
 //! Reads the xid tags of a command: its comments and its query attributes.
 //!
-//! A *tag* is an xid that makes the statement's local transaction a branch, as in `/*atone_xid='XID'*/`. The secret part of an
-//! xid is masked before the server gets the command.
+//! A *tag* is an xid that makes the statement's local transaction a branch, as in `/*atone_xid='XID'*/`. Whoever has a whole xid
+//! can join or roll back its transaction, and the server shows statements in its logs and its process list. So the xid's last
+//! characters, its *secret*, are masked before the server gets the command.
 //!
 //! *Query attributes* are named values that MySQL's protocol sends beside a statement. The proxy accepts them even if the server
 //! has none, and then removes them. A *traceparent* is a W3C trace context. The proxy's HTTP gateway puts a prefix of the xid
@@ -186,7 +187,7 @@ fn combine_tags(
     let tag = match sent {
         Some(sent) => {
             // A tag is *explicit* if it is given as `atone_xid`. Any other has come with a trace, which background work may
-            // inherit.
+            // inherit. If the transaction of such a tag has already committed, the write runs outside it and does not fail.
             carried.explicit |= sent.iter().any(|(name, _)| carrier::is_explicit(name));
             carried
                 .tags
@@ -198,8 +199,9 @@ fn combine_tags(
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),
     };
 
-    // `tag_history` remembers the last tag that the client has sent. It got those in a prepared statement's text when that was
-    // prepared, so only further ones are new.
+    // `tag_history` remembers the last tag that the client has sent, in order to notice a later write that has lost its xid. It
+    // has already got the tags in a prepared statement's text, at the prepare. So an execution is reported to it only if its
+    // attributes add a tag.
     if carried.tags.len() > prepared_tags {
         binding.tag_history.text_arrived(&carried);
     }
@@ -270,7 +272,8 @@ pub(crate) async fn inspect_large(
     let was_prepared_with_tag = || executes && !link.statements.carried(&frames[HEADER..]).tags.is_empty();
     let tagged = frames_may_carry_xid(frames) || was_prepared_with_tag();
 
-    // A statement that has an xid must be analysed, and so must one whose account `require_xid` concerns.
+    // A statement that has an xid must be analysed, and so must one that may need an xid. The setting `require_xid` lists the
+    // accounts and tables whose writes are refused without one.
     if tagged || binding.joined().is_some() || !matches!(required(link).await?, Required::Nothing) {
         if size <= STATEMENT_LIMIT {
             return Ok(LargeCommand::Inspected);

@@ -4,7 +4,8 @@
 //!
 //! Changes that no statement has returned, such as those of triggers and cascades, show only in the server's row counters. A
 //! table is *unexplained* if those count more changes than were returned. It is *uncaptured* if its changes must be found by a
-//! search (`super::search`).
+//! *search* (`super::search`). That compares what the client's transaction sees of the table with the committed rows that the
+//! service account sees.
 //!
 //! Until the commit, a branch has a `Change::Returned` for each row that a statement returned. This module turns those into
 //! `Updated`, `Deleted` and `Resolved` (inserted) changes. A table is *self-contained* if it has no triggers, cascades or user

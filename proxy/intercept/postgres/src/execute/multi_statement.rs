@@ -59,8 +59,9 @@ impl MultiStatement {
         let (stretch, end) =
             rest.split_at(rest.iter().position(|one| one.controls_block()).unwrap_or(rest.len()));
 
-        // A PREPARE TRANSACTION at its end needs a block, but only for checked local writes. In a global transaction it is
-        // refused, and the earlier statements are rolled back.
+        // The proxy checks local writes for global locks at a PREPARE TRANSACTION, as it does at a commit. So if one ends the
+        // stretch, a session whose local writes are checked gets a block. In a global transaction it is refused, and the earlier
+        // statements are rolled back.
         let prepares =
             txn.checks_local_writes(link) && end.first().is_some_and(|end| end.prepares_transaction());
         if prepares {
@@ -185,7 +186,8 @@ async fn out_of_block(link: &mut Link, txn: &mut Transaction, text: &str) -> Res
     link.proceed()?;
     abandon(link, txn).await?;
 
-    // The appended `EXECUTE` makes this a multi-statement query, and would fail if it were reached.
+    // The appended `EXECUTE` makes this a multi-statement query, and would fail if it were reached. The newline ends a `--`
+    // comment in `text`.
     Ok(link
         .simple_query(&format!("{text}\n;EXECUTE \"atone refused the statement before\""), |_| false)
         .await?)

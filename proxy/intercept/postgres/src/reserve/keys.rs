@@ -67,7 +67,8 @@ pub(crate) struct ExpectedKeys<'a> {
 pub(crate) enum Named {
     /// The statement gives all keys of its rows, so a read would add none.
     All,
-    /// The statement gives another unique key. The rows' own keys must be read, but no row can be hidden.
+    /// The statement gives another unique key. The rows' own keys must be read. Hidden rows need no search, because the
+    /// reservation of the given key waits for its holder anyway.
     UniqueKey,
     /// The statement gives no key that limits its rows. They must be read, and some may be hidden.
     Nothing,
@@ -80,8 +81,9 @@ pub(crate) async fn table_named(
     txn: &mut Transaction,
     name: &str,
 ) -> Result<Option<Arc<Entry>>, Stop> {
-    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline. So within an implicit
-    // transaction the server is asked only if that may have changed what names mean.
+    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline. The lookup would be such a
+    // statement. So within an implicit transaction the cached names must do, unless that transaction may have changed what names
+    // mean.
     let may_query = Place::before_statement(link) != Place::Implicit || txn.targets.may_have_changed_names();
     find_table(link, txn, name, may_query).await
 }
@@ -103,8 +105,8 @@ pub(crate) async fn find_table(
     let entry = entry_unless_locked(&link.resource, cached.oid()).await?;
     let place = Place::before_statement(link);
 
-    // Otherwise ask the server. After DDL in this transaction (`has_ddl`), the name may mean a table that the service account
-    // cannot see.
+    // If the cache has given no entry, ask the server. That is skipped after DDL in this transaction (`has_ddl`), because the
+    // name may then mean a table that the service account cannot see yet.
     if entry.is_some() || !may_query || txn.targets.has_ddl() {
         return Ok(entry);
     }
@@ -188,8 +190,9 @@ impl<'a> ExpectedKeys<'a> {
         place != Place::Implicit && !self.execution.statement.has_hidden_effects()
     }
 
-    /// The rows that the statement will store, if it is worth a query to have the server compute their keys. For `INSERT … SELECT`
-    /// that is always so, since the proxy knows none of its keys. For another write it is so only beside undecided rows.
+    /// The rows that the statement will store, if it is worth a query to have the server compute their keys. For `INSERT …
+    /// SELECT` that is always so, since the proxy knows none of its keys. For another write it is so only while other
+    /// transactions have global locks in its table.
     pub(crate) fn proposed_rows(&self, link: &Link, xid: Option<Xid>) -> Option<&Arc<ProposedRows>> {
         let rows = self.tables.proposed_rows()?;
         let is_insert_select = rows.are_selected() && self.rows.intent == Intent::Insert;

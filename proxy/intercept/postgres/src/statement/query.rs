@@ -4,7 +4,8 @@
 //! `standard_conforming_strings` and `client_encoding`. It also runs the statements in one implicit transaction block. Where a
 //! statement depends on that block, the proxy adds its own `BEGIN`.
 //!
-//! A *tag* is the comment that carries an xid. A part of the xid is *secret*, and is masked in the text that the server gets.
+//! A *tag* is the comment that carries an xid. Whoever has a whole xid can roll its transaction back. So a part of it is
+//! *secret*, and is masked in the text that the server gets and may log.
 
 use super::{
     plan::{ENCODING, Plans, STRINGS, Strings, has_inner_semicolon},
@@ -125,7 +126,8 @@ impl Query {
         self.whole.as_ref().map_or_else(|| self.statements[0].carried(), |whole| &whole.carried)
     }
 
-    /// Whether the relay must look at it as a possible write.
+    /// Whether it may write or lock rows, so that the session must not just forward it. A query of several statements always
+    /// counts.
     pub(crate) fn may_write(&self) -> bool {
         // An ambiguous text may have statements that the proxy does not see.
         let may_hide_more = self.error.is_some() && has_inner_semicolon(self.raw());

@@ -68,7 +68,8 @@ pub(in crate::leader) struct Subscriber {
     sink: Option<SharedSink>,
     /// The last event that was sent.
     newest: Position,
-    /// Another proxy serves one of its resources.
+    /// Another proxy serves one of its resources. Only then must this proxy tell the leader of the reservations that it grants by
+    /// itself.
     has_peers: bool,
     /// The number of the newest event that has announced a branch.
     last_registered: u64,
@@ -287,7 +288,8 @@ impl Feed {
         }
 
         // Send the snapshot: how many branches of each resource have released their locks so far, then the undecided branches,
-        // and then the other proxies' reservations.
+        // and then the other proxies' reservations. The counts show a proxy that reconnects whether it has missed a release since
+        // its last stream.
         new.send(EventKind::Started(feed));
         for resource in session.resources.keys() {
             let counted = Change::Counted(state.releases().get(resource).copied().unwrap_or_default());

@@ -49,7 +49,8 @@ pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
         return None;
     }
 
-    // Exactly one semicolon must lie between two statements.
+    // Exactly one semicolon must lie between two statements. A second one may end an empty statement, which the server would
+    // never see if the proxy sent only the parts.
     for pair in ranges.windows(2) {
         let gap = &text[pair[0].end..pair[1].start];
         if gap.iter().filter(|byte| **byte == b';').count() != 1 {
