@@ -481,7 +481,8 @@ impl<D: DialectBranch> Branch<D> {
     }
 
     /// Stores the images of the rows that the `Inserted` change at the index `at` has inserted. They are sorted into the order of
-    /// the statement's key literals. A row whose key is not spelled like any literal goes last.
+    /// the statement's key literals, because the undo reverses the order of the changes. It then deletes a row before an earlier
+    /// one that it may reference. A row whose key is not spelled like any literal goes last.
     pub fn resolve(&mut self, at: usize, mut rows: Vec<Captured>) {
         let Some(Change::Inserted(table, keys)) = self.changes.get(at) else { return };
         let table = *table;
@@ -540,7 +541,8 @@ impl<D: DialectBranch> Branch<D> {
         self.savepoints.push(Savepoint { name, changes: self.changes.len(), bytes: self.bytes });
     }
 
-    /// MySQL's RELEASE SAVEPOINT, which also releases all later savepoints.
+    /// MySQL's RELEASE SAVEPOINT, which also releases all later savepoints. An unknown name predates the first write. The later
+    /// savepoints then stay listed, which does no harm, because the server rejects a rollback to them.
     pub fn release(&mut self, name: &str) {
         if let Some(at) = self.savepoints.iter().position(|savepoint| savepoint.name == name) {
             self.savepoints.truncate(at);

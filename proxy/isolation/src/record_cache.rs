@@ -100,7 +100,8 @@ impl memory::Cache for RecordCache {
 impl RecordCache {
     /// An empty cache, which counts towards the memory budget.
     pub(crate) fn new() -> Arc<Self> {
-        // A record must fit into its shard.
+        // The library divides the capacity among shards, and a record must fit into its own. With one shard, a large record can
+        // use nearly all of it.
         let options = OptionsBuilder::new()
             .shards(1)
             .estimated_items_capacity(EXPECTED_RECORDS)

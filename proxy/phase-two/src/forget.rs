@@ -16,9 +16,10 @@ pub(crate) async fn forget(
     backend: &Backend,
     branches: &[(Xid, BranchId)],
 ) -> Result<Arc<str>, BackendError> {
-    // The database first records the time of this deletion. After a failover, the coordinator can then tell a deleted record from
-    // a lost branch. `writability` says whether that write has shown the server to be writable, which spares the deletion its own
-    // check.
+    // The database first records the time of this deletion in `atone.progress`. After a failover, the coordinator can then tell a
+    // deleted record from a lost branch: if the new primary's time is older than a transaction's commit, the record cannot have
+    // been deleted there. `writability` says whether that write has shown the server to be writable, which spares the deletion
+    // its own check.
     let writability = backend.advance_progress().await?;
     backend.delete_records(branches, writability).await
 }

@@ -1,7 +1,8 @@
 //! The clients with which the coordinator sends messages to RabbitMQ, Kafka and RocketMQ.
 //!
-//! Their libraries take long to compile. So only the top crate depends on this one, by its default feature `brokers`, and
-//! `cargo demo` leaves it out without changing any crate below.
+//! Their libraries take long to compile. So only the coordinator's top crate, `atone-tc-server`, depends on this one, by its
+//! default feature `brokers`. `cargo demo` turns that feature off. All other crates are the same either way, and need no second
+//! build.
 
 mod amqp;
 mod destination;

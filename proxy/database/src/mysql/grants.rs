@@ -1,5 +1,6 @@
 //! Grants application accounts INSERT on the undo table, the outbox and the barrier. They need it because those rows are part of
-//! their own local transaction.
+//! their own local transaction. The *outbox* holds the messages that they publish, and the *barrier* the tokens of the calls that
+//! a service has handled.
 //!
 //! An account may also get the right to read which branches have an undo record. The proxy runs that query in the account's own
 //! transaction, to learn which branches its snapshot sees.

@@ -265,6 +265,7 @@ impl Tx {
     }
 
     pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+        // The WITH clause does all the work. It needs a main query, for which an empty SELECT suffices.
         let sql = format!("WITH {MARK_UNDONE} SELECT");
         let xid = xid.to_string();
         let branch = signed(branch);
@@ -285,8 +286,8 @@ impl Tx {
         // Look up the OID again, because the name may have passed to another table during the wait for the lock.
         match self.session.number(schema, table).await? {
             Some(oid) => {
-                // `entries` reuses an earlier description only at the same version. Without a version, the table is described
-                // anew.
+                // `entries` reuses an earlier description only at the same version. A transaction that only reads asks for no
+                // version, so its table is always described anew.
                 let version = if self.reading { None } else { self.session.schema_version(oid).await? };
                 self.entries.get((oid, version), Box::pin(self.session.describe(oid))).await
             }
@@ -570,7 +571,7 @@ impl Tx {
 }
 
 /// The parts of a WITH clause that mark the record of the xid `$1` and the branch `$2` as undone. Only the row of part 0 stays,
-/// and it keeps its bytes only if they are the whole record.
+/// and it keeps its bytes only if they are the whole record, since one part of several cannot be decoded.
 pub(super) const MARK_UNDONE: &str = "rest AS (DELETE FROM atone.undo_log WHERE xid = $1 AND branch_id = $2 AND part > 0), \
     marked AS (UPDATE atone.undo_log SET status = 'UNDONE', record = CASE WHEN parts = 1 THEN record ELSE '' END \
     WHERE xid = $1 AND branch_id = $2 AND part = 0)";

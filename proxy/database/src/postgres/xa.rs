@@ -135,6 +135,11 @@ impl Postgres {
     /// would miss those writes.
     #[dyn_future]
     pub async fn definitions_reached(&self, sql: &str) -> Result<Vec<String>, BackendError> {
+        // `sources` starts with `sql`. Each round splits a text into words, and adds the definitions of the objects that have
+        // those names. A function whose body is in SQL's standard form has no `prosrc`, so its whole definition is taken. A table
+        // name with other characters, such as a space, is no single word, and is searched for as a substring. `UNION` drops
+        // repeated texts, which ends the recursion. `COLLATE "C"` gives both of its sides the same collation, as the server
+        // requires.
         const REACHED: &str = "WITH RECURSIVE sources(source, is_given) AS (SELECT $1::text COLLATE \"C\", true \
             UNION SELECT code COLLATE \"C\", false FROM sources, regexp_split_to_array(lower(source), '[^[:alnum:]_$]+') words, LATERAL ( \
                 SELECT coalesce(nullif(prosrc, ''), pg_get_functiondef(oid)) FROM pg_proc \
@@ -154,6 +159,8 @@ impl Postgres {
     /// The pid of each backend that waits for a prepared transaction, directly or behind other waiters, with the name of that
     /// transaction. A prepared transaction has no backend, so `pg_blocking_pids` cannot say which one blocks.
     pub(crate) async fn waiting_for_prepared(&self) -> Result<Vec<(u64, String)>, BackendError> {
+        // The first waiter for a row waits for the transaction id of its holder, which is matched with the prepared transactions.
+        // Later waiters queue behind it on a `tuple` lock, so the recursion follows those by `pg_blocking_pids`.
         const WAITS: &str = "WITH RECURSIVE waits AS (SELECT pid, locktype, transactionid FROM pg_locks WHERE NOT granted), \
             behind(pid, gid) AS (SELECT w.pid, p.gid FROM waits w JOIN pg_prepared_xacts p ON p.transaction = w.transactionid \
                 UNION SELECT w.pid, b.gid FROM behind b JOIN waits w ON w.locktype = 'tuple' AND b.pid = ANY (pg_blocking_pids(w.pid))) \

@@ -23,8 +23,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const HEARTBEAT_LATENESS: Duration = Duration::from_millis(500);
 /// Interval between attempts while the lock is not held.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Failed attempts that are not logged. After a reload, this proxy's old connection may hold the lock for a
-/// while.
+/// Only one in this many failed attempts is logged, and so not the first ones. After a reload, this proxy's old connection may
+/// hold the lock for a while.
 const SILENT_RETRIES: u32 = 60;
 
 /// A connection outside the pools. A database has up to two. The first holds the claim, or sends the heartbeats of a dormant
@@ -85,8 +85,8 @@ impl Backend {
     }
 
     /// Sends a heartbeat, and returns the number of changed rows. On PostgreSQL it uses the connection that holds the claim, if
-    /// that is free, which spares that connection its own check. Otherwise a pooled connection sends it. On MySQL that is always
-    /// so, because the caller's timeout would end the connection, and with it the lock.
+    /// that is free, which spares that connection its own check. Otherwise a pooled connection sends it. MySQL always uses a
+    /// pooled one. If the caller's timeout cancelled a heartbeat there, that would end its connection, and the claim with it.
     pub(super) async fn send_heartbeat(&self, sql: &str) -> Result<u64, BackendError> {
         if let Ok(mut claim) = self.claim.try_lock()
             && let Some(connection @ Dedicated::Postgres(_)) = &mut *claim

@@ -16,10 +16,11 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The most lanes in a queue, and the most paused ones. Signals may fill half of a queue.
+/// The most lanes in a queue, and the most paused ones. Signals and ended pauses may fill only half of a queue, which leaves room
+/// for the lanes that a scan finds.
 const MAX_LANES: usize = 20_000;
-/// The length of a lane's first run. Each further run is at most `GROWTH` times the one before, which bounds the rows
-/// that are read in vain.
+/// The length of a lane's first run. If a message fails, the rest of its run has been read in vain. So each further run is at
+/// most `GROWTH` times the number of messages that the last one has delivered.
 const FIRST_RUN: usize = 4;
 const GROWTH: usize = 8;
 const MAX_RUN: usize = 128;

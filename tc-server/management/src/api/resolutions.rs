@@ -2,7 +2,8 @@
 //!
 //! A *direct write* changes a row without the proxy, and can block the rollback of a branch that has written that row. A
 //! *resolution* is an operator's way to finish such a branch. It takes two requests: a preview, which returns a code, and the
-//! same request with that code, which applies it.
+//! same request with that code, which applies it. The route `…/branches/{branch}/resolve` instead resolves one branch without a
+//! preview.
 //!
 //! A preview shows each column's value in the before image, in the after image and now. Its `becomes` is the value that the
 //! resolution would leave. The *lasting record* is the list of applied resolutions, which each database keeps.

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Brings the nodes at these addresses into one cluster, and keeps doing so. It never removes a voter whose address is listed.
+    /// Brings the nodes at these addresses into one cluster, and keeps doing so. A listed address that has a voter is left alone,
+    /// even if its node has lost its data. Only an operator replaces that member, with `atone cluster add`.
     #[dyn_future]
     pub async fn form(self: Arc<Self>, listed: watch::Receiver<Vec<String>>) {
         let mut logged = Vec::new();
@@ -41,7 +42,8 @@ impl Cluster {
 
     /// Creates the cluster, unless one of the `others` may belong to one.
     async fn found_if_first(&self, others: &[String]) -> Result<(), String> {
-        // A node describes itself to a sender of any cluster.
+        // A node answers `Describe` whatever cluster and node ids the message has. This node has none yet, so they are
+        // placeholders.
         let message =
             PeerMessage { cluster: ClusterId::random(), from: 0, to: 0, request: PeerRequest::Describe };
         for address in others {

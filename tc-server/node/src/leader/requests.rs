@@ -1,6 +1,6 @@
-//! Dispatches the requests of proxies and operators, and handles the two that wait for global locks. Answers come only from Raft
-//! log entries that have been applied to the *state*, the replicated state machine. To *propose* an entry is to write it to the
-//! log and wait for its result.
+//! Dispatches the requests of proxies and operators, and handles the two that wait for global locks. A lock or a decision is
+//! reported only once its Raft log entry has been applied to the *state*, the replicated state machine. A begin may be answered
+//! before it is logged. To *propose* an entry is to write it to the log and wait for its result.
 //!
 //! * A *Register* takes the locks of a branch before its local commit. If they are not free, it waits in the *lock queue*
 //!   (`memory.waiters`).

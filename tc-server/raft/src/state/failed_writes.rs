@@ -87,8 +87,9 @@ impl State {
         Reply::Done
     }
 
-    /// Removes the failed writes that these committed ones repeat. If a failed write names a key, the transaction must have
-    /// locked it.
+    /// Removes the failed writes that these committed ones repeat. If a failed write names the key that it waited for, the
+    /// transaction must also have locked that key. A loop sends one statement for many rows, so its success on another row is no
+    /// repetition.
     pub(super) fn writes_repeated(&mut self, committed: &WritesCommitted) -> Reply {
         let WritesCommitted { xid, branch, resource, writes } = committed;
         let (Some(tx), Some(failed)) = (self.transactions.get(xid), self.failed_writes.get_mut(xid)) else {

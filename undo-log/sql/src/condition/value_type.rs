@@ -5,7 +5,8 @@
 //! a condition of the routine, and so to know which rows it chooses.
 
 /// MySQL's collations under which two strings of printable ASCII are equal only if they differ in nothing but case and trailing
-/// spaces. A test compares such strings on the server under each.
+/// spaces. Only under these can the proxy tell by itself that two texts differ. A test compares such strings on the server under
+/// each.
 pub const PLAIN_COLLATIONS: [&str; 22] = [
     "ascii_bin",
     "ascii_general_ci",
@@ -36,7 +37,7 @@ pub const PLAIN_COLLATIONS: [&str; 22] = [
 pub enum ValueType {
     /// The integers from the first to the second. A boolean is 0 or 1.
     Integer(i128, i128),
-    /// Text of at most this many characters.
+    /// Text of at most this many characters. A value's bytes are compared with this limit, which errs on the safe side.
     Text(usize),
     /// Binary strings whose length is from the first to the second.
     Bytes(usize, usize),

@@ -82,6 +82,8 @@ impl MySqlColumn for ColumnKind {
             Self::Text(_) => ("CONVERT(", " USING binary)"),
             // The factor turns a FLOAT into a DOUBLE, which is printed with all digits. Adding 0 instead would turn -0 into 0.
             Self::Float => ("CAST(", " * 1e0 AS BINARY)"),
+            // An ENUM is read as the position of its label, and a SET as its bit mask. Assigning that number stores the same
+            // value again.
             Self::Ordinal | Self::Labels(_) => ("CAST(CAST(", " AS UNSIGNED) AS BINARY)"),
             Self::Char(_) => ("CAST(TRIM(TRAILING ' ' FROM ", ") AS BINARY)"),
             Self::Timestamp => ("CAST(UNIX_TIMESTAMP(", ") AS BINARY)"),

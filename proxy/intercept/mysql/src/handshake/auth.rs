@@ -1,9 +1,10 @@
 //! Relays authentication packets until the server accepts or rejects the client. If only one of the two
 //! connections is secure, a full password is re-encoded in between (`wire::mysql::auth`).
 //!
-//! The server sees the proxy's address and connection, which *mask* the client's. Where that could admit a client wrongly, the
-//! proxy checks the account itself. It does so before the exchange if all accounts with this user name admit the client, or none
-//! does. Otherwise it checks after the server's OK, when the account is known.
+//! The server sees the proxy's address and connection, which *mask* the client's. An account such as `'app'@'10.0.0.%'`, or one
+//! with `REQUIRE SSL`, could then admit any client of the proxy. So the proxy applies the account's rules to the client itself.
+//! It does so before the exchange if all accounts with this user name admit the client, or none does. Otherwise it checks after
+//! the server's OK, when the account is known.
 //!
 //! For a MariaDB client on TLS, the proxy also adds to that OK a proof of its own certificate, made from the account's password
 //! hash.

@@ -29,8 +29,9 @@ pub(crate) async fn report_failure(
         return Err(End::Done);
     }
     if autocommit {
-        // If there is a `reply`, queries were pipelined behind the write, and have cleared its error on the server. Without the
-        // proxy, MariaDB would keep that error for more than one statement, so it is raised again below.
+        // If there is a `reply`, queries were pipelined behind the write, and have cleared its error on the server. The proxy's
+        // saved copy answers only the client's next statement. Without the proxy, MariaDB would still show the error to a later
+        // SHOW WARNINGS, so it is raised again below.
         let forgotten = reply.is_some() && link.mysql.is_mariadb();
 
         // Save the diagnostics for the client before the rollback. ROW_COUNT() is `NO_ROWS` after an error, and `true` says that

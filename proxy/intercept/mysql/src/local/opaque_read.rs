@@ -132,7 +132,7 @@ pub(crate) async fn checked_autocommit_read(
     let failed = relayed.failed();
 
     let mut checked = if failed && reading.locks {
-        // The server's error for a locking read is passed on without a check.
+        // A locking read that has failed gives the client no complete result. It gets the server's error without a check.
         ReadVerdict::Stands
     } else {
         // `RowLocks::Held` makes the check fail as soon as a writer's rollback is decided, because the undo may need this

@@ -35,9 +35,9 @@
 //! * **A table plan** records the catalog entries that it was built from, and is used only while the catalog returns the same
 //!   ones (`table_plans`).
 //! * **Values** are never seen while a plan is built, so it cannot depend on them. Where a value decides something, the plan has
-//!   a *guard*: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is compared as the index
-//!   compares. Another guard notices an INSERT whose key the column would convert. Such an INSERT is captured *by comparison*: a
-//!   wider set of rows is read before and after it.
+//!   a *guard*: a test that each run makes. For example, `WHERE id = ?` names one row only if the value suits the column: the
+//!   number 0 matches many rows in a column of strings. Another guard notices an INSERT whose key the column would convert. Such
+//!   an INSERT is captured *by comparison*: a wider set of rows is read before and after it.
 //!
 //! A statement without a template, such as a multi-statement or a bulk insert, takes the same steps. Its plan is built from its
 //! whole text, and is dropped afterwards. Planning takes no row lock, and sends nothing on the client's connection.

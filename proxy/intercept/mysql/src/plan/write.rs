@@ -301,7 +301,8 @@ impl<C: Catalog> Planner<'_, C> {
             WrittenRows::Given(_) | WrittenRows::Matched(MatchedRows { compared: Some(_), .. })
         );
         if is_compared && self.settings.sql_mode.contains("PAD_CHAR_TO_FULL_LENGTH") {
-            // A CHAR value would not find its own row.
+            // An image has a CHAR value without its trailing spaces, and this mode pads the column with them. A lookup by that
+            // value could then miss its own row.
             let what = "an upsert, join or cascade under PAD_CHAR_TO_FULL_LENGTH (remove it from sql_mode)";
             return Err(Unsupported::new(what).into());
         }

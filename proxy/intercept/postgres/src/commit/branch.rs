@@ -147,7 +147,8 @@ pub(crate) async fn commit_branch(
 
 /// Queues the inserts of the undo record. An XA branch takes its `marks` instead, and inserts an empty record.
 fn queue_undo_record(link: &mut Link, marks: &mut Marks, undo: &UndoRows<'_>) {
-    // A record without parts has no `INSERT_UNDO` that would make the commit durable.
+    // There are no parts for an XA branch, or for a write that commits outside its global transaction because that has committed
+    // already. No `INSERT_UNDO` then makes the commit durable.
     if undo.parts.is_empty() {
         link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
     }
@@ -160,8 +161,8 @@ fn queue_undo_record(link: &mut Link, marks: &mut Marks, undo: &UndoRows<'_>) {
         return;
     }
 
-    // The parts go from the last to the first. Part 0 is the row for which an undo's guard row competes, and must be inserted
-    // last.
+    // The parts go from the last to the first. An undo's guard row has the key of part 0, and its insert waits while that row is
+    // uncommitted. So part 0 comes last, just before the COMMIT.
     for (at, part) in undo.parts.iter().enumerate().rev() {
         let values = vec![
             Some(undo.xid.to_string().into_bytes()),

@@ -101,7 +101,8 @@ enum Checked {
     Stands,
     /// The client has got the result from before images instead.
     Replaced,
-    /// Its rows may have been undone.
+    /// The reply must not be sent. Its rows may have been undone, or the read must run again so that it can be checked or
+    /// streamed.
     Undone {
         /// The moment before the snapshot of the next run.
         mark: Moment,
@@ -194,7 +195,8 @@ impl CheckedRead {
             return Ok(None);
         }
 
-        // The routine may open a cursor, so a later FETCH in this block must be checked.
+        // The routine may open a cursor, so a later FETCH in this block must be checked. An EXECUTE is left out: it always has
+        // `has_later_snapshots`, merely because its text does not show what it reads.
         if has_later_snapshots && link.block.is_open() && !statement.starts_with(&["EXECUTE"]) {
             link.portals.routine_has_read();
         }
@@ -421,8 +423,9 @@ impl CheckedRead {
         let statement = &execution.statement;
         let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
 
-        // While no table at all has an undecided change, the check may assume that the read uses any table. That avoids looking
-        // up the code behind its names.
+        // While no table at all has an undecided change, the read passes whichever tables it uses. So if the catalog has not yet
+        // been refreshed for this statement (`is_code_confirmed`), the check assumes that it uses all tables, which saves that
+        // refresh.
         let names = if is_quiet && !statement.plan.is_code_confirmed(backend_of(&link.resource)) {
             any_table().to_vec()
         } else {

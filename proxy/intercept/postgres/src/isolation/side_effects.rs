@@ -18,8 +18,8 @@ use std::sync::Arc;
 /// Whether a client's message that looks like a plain read must be intercepted anyway. `about` has its statements, and `body` its
 /// bytes.
 pub(crate) fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
-    // In a *wide* encoding, such as SJIS, a multibyte character may contain ASCII bytes. A text with such characters is
-    // intercepted too.
+    // In a *wide* encoding, such as SJIS, a multibyte character may contain ASCII bytes. They could be mistaken for a quote or a
+    // backslash, so a text with such characters is intercepted too.
     let is_wide = link.settings.reported_syntax().wide.is_some();
     link.statements.all_of(about, body).iter().any(|statement| {
         hidden_in(link, txn, statement, txn.targets.has_ddl()) != Hidden::default()
@@ -55,8 +55,9 @@ pub(crate) fn resolve_bound_side_effects(
     resolve_execute_side_effects(link, txn, statement, has_uncommitted_ddl);
 }
 
-/// Refreshes the proxy's copy of the catalog when a statement first runs under that copy, and resolves the side effects again.
-/// The copy may be a second old, and so lack a function or trigger that was not created through a proxy.
+/// Refreshes the proxy's copy of the catalog, and resolves the side effects again. The copy may be a second old, and so lack a
+/// function or trigger that was not created through a proxy. The statement's plan remembers the refresh (`is_code_confirmed`), so
+/// later runs skip it until the copy changes.
 pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement) {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);

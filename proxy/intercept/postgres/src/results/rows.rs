@@ -32,7 +32,9 @@ pub(crate) async fn record_rows(
     rows: &[CapturedRow],
 ) -> Result<(), ClientError> {
     // Find the table's definition, which must fit the rows that the server has sent. A row's `target` is the OID of the table
-    // that the statement names, and `found` that of the table or partition which has the row.
+    // that the statement names, and `found` that of the table or partition which has the row. `sample` is the row whose columns
+    // are compared with the cached definition. One of the named table itself is preferred, because a table that inherits from it
+    // may have other columns.
     let Some(target) = rows.first().map(|row| row.target) else { return Ok(()) };
     let resource = &link.resource;
     let backend = backend_of(resource);
@@ -199,7 +201,8 @@ fn refuse_assigned_identity(table: &Table, write: &Write) -> Result<(), ClientEr
 /// Whether a returned row may have had another key, so that only its old version shows which row it was.
 fn may_change_keys(entry: &Entry, table: &Table, write: &Write) -> bool {
     let is_key = |column: &String| is_in_key(table, column) || Some(column) == identity_column(table);
-    // A trigger may assign the key too. The commit notices that after an UPDATE, but not after an upsert.
+    // A trigger may assign the key too. After an UPDATE the commit notices that, because the returned key has no before image.
+    // After an upsert such a row would look newly inserted.
     let trigger_may_assign_key = is_upsert(write) && entry.as_postgres().has_triggers;
     // Without a key, a row is known by all of its values.
     let updates_keyless_row = table.is_keyless() && (is_upsert(write) || write.verb == Verb::Update);

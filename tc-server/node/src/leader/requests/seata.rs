@@ -127,8 +127,9 @@ impl Leader {
             return Answer::Refused(refusal);
         }
 
-        // The keys of proxies cannot be compared with these. So the branch *claims* its whole tables until its entry is applied,
-        // which makes it conflict with any proxy's rows in them.
+        // Seata's clients and the proxies write their lock keys differently, so the lock table cannot tell whether two mean the
+        // same row. So the branch *claims* its whole tables until its entry is applied, which makes it conflict with any proxy's
+        // rows in them.
         let claim = Claim {
             xid: Some(xid),
             resource: check.resource.clone(),
