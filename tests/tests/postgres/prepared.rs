@@ -1,6 +1,7 @@
 //! Prepared statements with parameters, in text and in binary, inside a global transaction.
 
-use crate::case::{TABLE, schema};
+use crate::case::{TABLE, error_in, impatient_schema, schema};
+use atone_tests::postgres::message::{bind, execute, message, parse};
 use atone_tests::postgres::script::play;
 use atone_tests::postgres::sql;
 use atone_tests::servers::Kind;
@@ -175,4 +176,30 @@ async fn copying() {
         Q DELETE FROM t WHERE id = 7\nQ COMMIT
         q COPY t FROM STDIN\n< G\nd 30\\t30\\tno\\n\nf changed my mind\n< Z\nq COPY t FROM STDIN\n< G\nd 1\\t1\\tdouble\\n\nc\n< Z";
     check("copying", TABLE, script).await;
+}
+
+/// The server refuses the Parse, and keeps the write that SQL has prepared under that name.
+#[tokio::test]
+async fn a_failed_parse_does_not_hide_a_write_that_was_prepared_in_sql() {
+    for kind in Kind::postgres_versions() {
+        for (write, parsed) in
+            [("UPDATE t SET v = 0 WHERE id = 1", "SELECT 1"), ("DELETE FROM t", "SHOW port")]
+        {
+            let schema = impatient_schema(kind, "failed_parse", TABLE).await;
+            let before = schema.dump().await;
+            let mut holder = schema.raw(true).await.unwrap();
+            holder.one("SELECT atone_begin()").await.unwrap();
+            holder.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
+
+            let mut raw = schema.raw(true).await.unwrap();
+            raw.query(&format!("PREPARE s AS {write}")).await.unwrap();
+            raw.send(&[parse("s", parsed, &[]), message(b'S', b"")].concat()).await.unwrap();
+            assert_eq!(error_in(&raw.until(b'Z').await.unwrap()).0, "42P05", "{kind:?}");
+            raw.send(&[bind("", "s", &[], &[]), execute("", 0), message(b'S', b"")].concat()).await.unwrap();
+            assert_eq!(error_in(&raw.until(b'Z').await.unwrap()).0, "55P03", "{kind:?}: {write}");
+
+            assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+            assert_eq!(schema.dump().await, before, "{kind:?}: {write}");
+        }
+    }
 }

@@ -1,13 +1,20 @@
 //! The client's prepared statements, by name. The protocol's Parse and SQL's PREPARE share one namespace.
 //!
+//! The rule is that no name may seem more harmless here than it is on the server. An entry for a name that the server lacks does no
+//! harm, because a Bind of it fails there. If the server may have a statement that is unknown here, the list is `incomplete`, and
+//! an unknown name then counts as a write.
+//!
 //! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
-//! skipped after an error, the statement that had its name comes back.
+//! skipped after an error, the statement that had its name comes back. If there was none, a failed Parse keeps its harmless entry.
+//! The success of a PREPARE is not followed, so a name that it may have defined counts as the worst of its candidates.
 //!
 //! A *handle* is a client's name for a statement that several tagged texts share (`super::shared`). The server knows that
 //! statement under a name of the proxy, and the handle keeps its own tag. A new handle first gets a statement of its own. At the
 //! end of its batch it *moves* to an older one, if that has the same text and the server describes both alike.
 //!
-//! The unnamed statement has the empty name. Its Parse is *withheld* if the server has not got it (`super::withheld_parse`).
+//! The unnamed statement has the empty name. Its Parse is *withheld* if the proxy can run a rewritten form that the server has
+//! prepared already (`super::withheld_parse`). The client *awaits* its reply until the server has described that form. If the batch
+//! ends before that, the Parse has failed. The server gets the client's own Parse only if it turns out to be needed.
 //!
 //! A *batch* is the client's messages up to a Sync. A `Subject` has the statements of a Query or Parse, or the one that a Bind
 //! names. `Subject::Bind(None)` names a statement that was prepared in SQL, or that the proxy does not know.
@@ -32,13 +39,15 @@ const CAPACITY: usize = 20_000;
 /// A name and the statement that it referred to before a Parse or Close.
 struct Replaced {
     name: Vec<u8>,
-    statement: Arc<Statement>,
+    /// `None` if it was prepared in SQL, and so has no entry in `parsed`.
+    statement: Option<Arc<Statement>>,
 }
 
 /// What the proxy knows of the prepared statements of one session.
 #[derive(Default)]
 pub(crate) struct Statements {
-    /// The statements that the proxy has prepared for itself on this connection.
+    /// The statements that the proxy has prepared for itself on this connection: its queries, and the rewritten forms of the
+    /// client's statements. A rewritten form is kept either under the client's name for its original, or for reuse by its text.
     pub own: OwnStatements,
     /// The statements of Parse messages, by their names on the server.
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
@@ -280,6 +289,7 @@ impl Statements {
 
     /// Records a Query or Parse that the session forwards as bytes, without intercepting it.
     pub(crate) fn relayed(&mut self, about: &Subject) {
+        // A DEALLOCATE may drop any of the proxy's own statements too, so none of them is used again.
         if about.statements().iter().any(|statement| statement.plan.session.may_deallocate) {
             self.own.forget_all();
         }
@@ -302,7 +312,12 @@ impl Statements {
         // A Parse under a name in use will fail, and the old statement must then come back. There is nothing to restore if its
         // text (`sent`) is the same, or for the unnamed statement, which even a failed Parse drops.
         let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
-        self.unanswered.push_back(before.map(|statement| Replaced { name: name.to_vec(), statement }));
+
+        // The name may also be that of a write which was prepared in SQL. The failed Parse must not hide that write.
+        let may_name_sql_write = self.get(name).is_none()
+            && std::str::from_utf8(name).is_ok_and(|name| self.sql_only_reads.get(name) == Some(&false));
+        let must_restore = before.is_some() || may_name_sql_write;
+        self.unanswered.push_back(must_restore.then(|| Replaced { name: name.to_vec(), statement: before }));
         self.replace(name, statement, is_late);
     }
 
@@ -351,7 +366,7 @@ impl Statements {
             self.unanswered.push_back(None);
             return;
         };
-        let closed = self.get(name).map(|statement| Replaced { name: name.to_vec(), statement });
+        let closed = self.get(name).map(|closed| Replaced { name: name.to_vec(), statement: Some(closed) });
         self.unanswered.push_back(closed);
         self.remove(name);
     }
@@ -370,7 +385,9 @@ impl Statements {
         let skipped: Vec<Option<Replaced>> = self.unanswered.drain(..count).collect();
         for Replaced { name, statement } in skipped.into_iter().rev().flatten() {
             self.remove(&name);
-            self.remember(name, statement);
+            if let Some(statement) = statement {
+                self.remember(name, statement);
+            }
         }
     }
 
@@ -387,6 +404,7 @@ impl Statements {
     }
 
     /// Stops reusing statements by their text. A new Parse of the same text may find other objects than the old statement has.
+    /// The client's named statements and their rewritten forms stay, because the server keeps their old meaning too.
     fn names_changed(&mut self) {
         self.own.forget_reused();
         self.handles.names_changed();
@@ -433,6 +451,7 @@ impl Statements {
             self.withheld = None;
         }
         if self.parsed.remove(name).is_some() && !name.is_empty() {
+            // The rewritten form that is kept under this name goes with it.
             self.own.forget_rewritten(name);
             self.order.retain(|other| other != name);
         }
