@@ -247,8 +247,9 @@ impl Databases {
         }
         result?;
 
-        // No server may be served under two names, because global locks are kept by name, and one row could then be locked twice.
-        // `primary` is the identity of the server that a backend has reached.
+        // No rows may be served under two names, because global locks are kept by name, and one row could then be locked twice.
+        // `primary` is the identity of what a backend has reached. On MySQL that is a whole server. On PostgreSQL it includes the
+        // database's name, so several databases of one server pass.
         let mut seen = BTreeMap::new();
         for database in wanted.iter().filter(|database| !database.read_only) {
             let new =
@@ -451,6 +452,7 @@ impl Databases {
         for (tenant, backends) in change.joining() {
             coordinators.join(&tenant, backends);
         }
+        // `joining` has listed the tenant of every new database, so each has a connection by now.
         for (ready, listener) in change.new {
             if let Some(connection) = coordinators.open.get(&ready.tenant) {
                 self.databases

@@ -95,9 +95,10 @@ impl ControlSession for ControlCall<'_> {
         }
         self.check_unwritten().await?;
 
-        // An *identity* is a text that tells one server from another, so that a failover is noticed. `reported_identity` is the
-        // server's answer to the identity query at the start of the session. `identity` is the name under which the proxy knows
-        // that server, and is looked up once. The two differ only after a reset of the server's statistics.
+        // A session may enter only if its server is the current primary. An *identity* is a text that changes with each failover
+        // or crash. The only sign of a crash that every role can read is the reset time of a statistic, so the identity includes
+        // that. But a DBA can reset the statistic too. So `reported_identity`, which the server gave at the start of the session,
+        // is translated once into `identity`, the one that the server has had since its start.
         if self.link.server.identity.is_empty() {
             self.link.server.identity =
                 Box::pin(self.link.resource.backend.name_of_server(&self.link.server.reported_identity))
@@ -106,9 +107,12 @@ impl ControlSession for ControlCall<'_> {
         Ok(control::confirm_primary(&mut self.txn.binding, &self.link.server.identity).await?)
     }
 
-    /// Runs `sql`, an INSERT into one of the proxy's tables, in the client's local transaction. `table` is `atone.outbox`, to
-    /// *publish* a message, or `atone.barrier`, to record the token of a call. Returns whether it has added a row, which it has
-    /// not if the token exists already.
+    /// Runs `sql`, an INSERT into one of the proxy's tables, in the client's local transaction. Returns whether it has added a row.
+    /// `table` is one of these:
+    ///
+    /// * `atone.outbox`, for `atone_publish`. The row is a message, which is delivered after the commit.
+    /// * `atone.barrier`, for `atone_barrier`. The coordinator may call a service's handler more than once, always with the same
+    ///   *token*. The handler stores that token together with its work. If no row is added, the work has been done already.
     async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
         if let Err(why) = &self.link.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot use {table}")).into());

@@ -37,7 +37,8 @@ pub(crate) enum Place {
 }
 
 impl Place {
-    /// The state before a client's message is handled. `link.batch` has the client's messages since its last Sync.
+    /// The state before a client's message is handled. `link.batch` has the client's messages since its last Sync. Any
+    /// earlier one may have reached the server, so only the first message of a batch is `Idle`.
     pub(crate) fn before_message(link: &Link) -> Self {
         if link.block.is_open() {
             Self::Block
@@ -54,7 +55,8 @@ impl Place {
     }
 
     /// The state before a statement is executed. It is `Idle` only if the proxy may put a query with its own Sync before that
-    /// statement.
+    /// statement. The statement's Parse and Bind have begun the batch by now, so the test of `before_message` would never give
+    /// `Idle`. But while those messages are still in the proxy's queue, the server has no transaction, and a query can overtake them.
     pub(crate) fn before_statement(link: &Link) -> Self {
         if link.block.is_open() {
             Self::Block
@@ -172,6 +174,9 @@ pub(crate) async fn read_settings(
 /// Like [`run_aside`], for messages that bind a portal which must stay open. So in a block the savepoint is released, and not
 /// rolled back. Returns the replies, or `None` if a message fails. `place` is the state before the client's current statement,
 /// which has run and has only read.
+///
+/// With `Place::Idle`, that statement has opened an implicit transaction, which a failure here ends. Nothing is lost, because the
+/// read was its only statement. So the failure counts as repaired, unlike one with `Place::Implicit`.
 pub(crate) async fn bind_aside(
     link: &mut Link,
     place: Place,
@@ -244,7 +249,7 @@ async fn recover(
     is_synced: bool,
 ) -> Result<(), Stop> {
     // After an error the server skips all messages up to a Sync. A block has also failed, which the rollback to the savepoint
-    // repairs. An implicit transaction cannot be repaired.
+    // repairs. An implicit transaction with earlier statements of the client cannot be repaired.
     let mut recovered = is_synced;
     if !recovered {
         pipeline.sync();

@@ -48,7 +48,7 @@ pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
                 return Role::Write;
             }
 
-            // Several statements count as a write if one is a write, and as a read if none does more than read. Any mix with
+            // Several statements count as a write if one is a write, and as a read if none does more than read. Any other mix with
             // BEGIN, COMMIT, ROLLBACK or DDL is `Other`.
             let strongest = parts.into_iter().map(|part| role_of(&text[part], mode)).max();
             return strongest
