@@ -276,8 +276,16 @@ impl TryFrom<String> for Route {
         }
         let mut segments = Vec::new();
         for part in parts {
-            // A path variable, `:id` or `{id}`, matches any segment, like `*`.
-            let named = part.starts_with(':') || (part.starts_with('{') && part.ends_with('}'));
+            // A path variable, `:id` or `{id}`, matches any segment, like `*`. Frameworks have further forms, such as `{*rest}`,
+            // that match several segments. Here those would match one too, so they are refused.
+            let variable = part.strip_prefix(':').or_else(|| part.strip_prefix('{')?.strip_suffix('}'));
+            let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '-');
+            if variable.is_some_and(|name| !is_name(name)) {
+                return Err(wrong(
+                    "a variable has only a name, as in {id}; use ** at the end for any number of segments",
+                ));
+            }
+            let named = variable.is_some();
             segments.push(match part.as_str() {
                 "*" | "**" => None,
                 _ if named => None,
@@ -353,6 +361,9 @@ mod tests {
             ("routes = ['POST /orders*']", "whole segment"),
             ("routes = ['POST /orders/**/pay']", "only at the end"),
             ("routes = ['* /**/pay/**']", "only at the end"),
+            ("routes = ['PUT /files/{*rest}']", "only a name"),
+            ("routes = ['PUT /files/{path:path}']", "only a name"),
+            ("routes = ['PUT /files/:rest+']", "only a name"),
             ("routes = ['POST /orders?a=1']", "query string"),
             ("upstream = 'https://app'", "https is not supported"),
             ("upstream = 'http://app/api'", "without a path"),
