@@ -89,6 +89,9 @@ pub(crate) async fn check(setup: &mut Setup) {
     global_locks_are_checked(setup, &mut session, &mut other).await;
     all_kinds_end_together(setup, &mut session).await;
     if !postgres {
+        for mode in ["auto", "xa"] {
+            a_join_writes_no_table_without_transactions(setup, mode).await;
+        }
         loads_data(setup, &mut session).await;
     }
 }
@@ -103,16 +106,28 @@ async fn what_cannot_be_rolled_back_is_refused(setup: &mut Setup, session: &mut 
         fails(session, "DO 'BEGIN UPDATE t SET v = 0; COMMIT; END'", "invalid transaction termination").await;
     } else {
         fails(session, "LOAD DATA LOCAL INFILE 'rows' INTO TABLE unsafe", "shop.unsafe").await;
-        for join in [
-            "UPDATE unsafe u JOIN t ON t.id = u.id SET u.id = 9",
-            "DELETE u FROM t JOIN unsafe u ON t.id = u.id",
-        ] {
-            fails(session, join, "shop.unsafe").await;
-        }
         fails(session, "CALL commits()", "XAER_RMFAIL").await;
     }
     run(session, "SELECT atone_commit()").await;
     assert_eq!((setup.kinds(&xid), setup.values().await), (String::new(), "10 20".to_owned()));
+}
+
+async fn a_join_writes_no_table_without_transactions(setup: &mut Setup, mode: &str) {
+    run(&mut setup.direct, "INSERT INTO shop.unsafe VALUES (1)").await;
+    let proxy = setup.proxy(mode);
+    let session = &mut setup.session(&proxy).await;
+    run(session, "SELECT atone_begin()").await;
+    for join in
+        ["UPDATE unsafe u JOIN t ON t.id = u.id SET u.id = 9", "DELETE u FROM t JOIN unsafe u ON t.id = u.id"]
+    {
+        fails(session, join, "shop.unsafe").await;
+    }
+    run(session, "UPDATE t JOIN unsafe u ON t.id = u.id SET t.v = 0").await;
+    roll_back(session).await;
+    setup.until_finished().await;
+    assert_eq!(run(&mut setup.direct, "SELECT id FROM shop.unsafe").await, "1", "{mode}");
+    assert_eq!(setup.values().await, "10 20", "{mode}");
+    run(&mut setup.direct, "DELETE FROM shop.unsafe").await;
 }
 
 async fn global_locks_are_checked(setup: &mut Setup, session: &mut Session, holder: &mut Session) {
