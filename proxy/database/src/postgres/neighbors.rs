@@ -29,6 +29,11 @@ use tokio_postgres::types::Type;
 /// * `cascade`: a foreign key's action writes there.
 /// * `default`: likewise, and the action is SET DEFAULT, which evaluates the child's defaults.
 ///
+/// The query finds a table's foreign keys by its internal triggers, because the server enforces each key with such triggers on both
+/// of its tables. `tgconstrrelid` is the table on the other side, and `confrelid` is the key's parent table. If the reached table
+/// is not that parent, it is the child, and a write to it only reads the parent. Otherwise the key's actions decide: `d` is SET
+/// DEFAULT, `c` is CASCADE, and `n` is SET NULL.
+///
 /// No foreign key is followed if `$1` has an ordinary enabled trigger (`tgenabled = 'O'`). Its undo suppresses that trigger,
 /// which turns the foreign keys off too. `OFFSET 0` changes no result, but keeps the planner from merging a subquery into the
 /// outer one.
@@ -43,7 +48,8 @@ use tokio_postgres::types::Type;
 /// 2. It is, if `$1` is trusted, for the reason above.
 /// 3. It is not for a partition of `$1`, which `super::owners` examines.
 /// 4. It is, if the action is SET DEFAULT, or if a cascade meets a rule or an enabled trigger.
-/// 5. Otherwise it is, if the table's expressions or types have code.
+/// 5. Otherwise it is, if the table's expressions or types have code. A row of a partition must also fit the partition keys of
+///    the tables above it, so their expressions count too. The two macros expect that list of tables under the name `family`.
 pub(super) const AUTHORS: &str = concat!(
     "WITH RECURSIVE reached(oid, way) AS (SELECT to_regclass($1::text)::oid, 'own' \
         UNION SELECT next.* FROM reached t CROSS JOIN LATERAL (SELECT inhrelid, t.way FROM pg_inherits WHERE inhparent = t.oid \

@@ -7,10 +7,15 @@ use atone_sql::postgres::{Class, Counted, executed_text};
 use std::sync::Arc;
 
 impl Link {
-    /// For an EXECUTE, the prepared statement with the arguments as its parameters. It has no parameters unless all arguments are plain
-    /// literals. `None` for any other statement, and if the proxy has not seen the prepared one.
+    /// For an EXECUTE, the statement that it runs. `None` for any other statement, and if the proxy has not seen the prepared one.
+    ///
+    /// If SQL's PREPARE has defined that statement, and all arguments are plain literals, they become its parameters. Otherwise
+    /// the result has no parameters, and the caller's checks assume that they may have any value.
     pub(crate) fn executed_by(&self, execute: &Statement) -> Option<Execution> {
         let Class::Counted(Counted::Execute(name)) = execute.class() else { return None };
+
+        // `prepare_of` knows only the names from PREPARE. An EXECUTE may also name the statement of a protocol Parse, which `find`
+        // returns. That is rare, so its arguments are not read.
         let Some(prepare) = self.statements.prepare_of(name) else {
             return self.statements.find(name.as_bytes()).map(|parsed| Execution::simple(parsed.clone()));
         };

@@ -11,8 +11,10 @@
 //! in the database.
 //!
 //! A *resource* is one database. A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`. DDL
-//! reserves the fence keys of its tables, or that of the whole resource, which *closes* them. It waits for all that hold or have
-//! reserved keys there, and other transactions that request those fence keys wait for it. DDL is *additive* if older undo records
+//! reserves the fence keys of its tables, or that of the whole resource, which *closes* them. It waits for the global transactions
+//! that hold or have reserved keys there, and other global transactions that request those fence keys wait for it. It waits
+//! neither for local transactions nor for other DDL: those leave no undo record that it could break, and the database's own table
+//! locks order them. DDL is *additive* if older undo records
 //! still apply after it, as with a new column. Such DDL requests its keys as shared, and does not wait for global locks.
 //!
 //! DDL uses two reservations for that. The first is granted at once, and keeps the tables closed while it lasts. With the second
@@ -381,7 +383,7 @@ impl Reservations {
         }
 
         // Then the reservations that have been granted. Two conflict unless both are shared or have the same owner. The
-        // comparison of the xids also exempts two local transactions, for which both are `None`.
+        // comparison of the xids also exempts any two parties without one, which are local transactions and DDL.
         let conflicting = |(other, shared): (&Position, &bool)| {
             let other = &self.all[other];
             let are_both_shared = want.shared && *shared;
@@ -415,7 +417,9 @@ impl Reservations {
             }
         }
 
-        // Last, the reservations behind it that have priority and could be granted now.
+        // Last, the reservations behind it that have priority and could be granted now. They would lose the key if this one were
+        // granted first, so they matter only if nothing else blocks it. The recursion ends at once, because for a reservation with
+        // priority this function returns above.
         if found.is_empty() {
             let is_next = |(other, _): &(&Position, &bool)| {
                 self.all[other].stage == Stage::First && self.blockers(**other, held).next().is_none()
@@ -437,7 +441,8 @@ impl Reservations {
             return users;
         }
 
-        // Add the transactions with reservations there, and those with prepared XA branches, whose tables are not known.
+        // Add the transactions with reservations there, and those with prepared XA branches, whose tables are not known. Only
+        // global ones count, since only they can leave an undo record.
         let is_whole = fence.lock.key.table() == FENCE;
         let first_table = if is_whole { "" } else { fence.lock.key.table() };
 

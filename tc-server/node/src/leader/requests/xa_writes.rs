@@ -15,6 +15,8 @@ impl Leader {
             if writes.len() <= MAX_XA_WRITES {
                 memory.xa_writes.insert(xid, branch, writes);
             }
+
+            // The database has a new branch, so it needs a *maintainer*: the proxy that probes it and sweeps it for all the others.
             memory.proxies.note_use(resource, tokio::time::Instant::now());
             memory.feed.xa_registered(xid, tx, branch, &memory.xa_writes);
         });
