@@ -191,13 +191,14 @@ fn default_max_rows() -> usize {
 /// Formats a parse error with its line and key. The `toml` crate would print the whole line, which may hold a
 /// password.
 fn without_values(text: &str, error: &toml::de::Error) -> String {
-    let Some(span) = error.span() else { return error.message().to_owned() };
+    let message = atone_protocol::config_error::without_quoted_string(error.message());
+    let Some(span) = error.span() else { return message };
     let before = text[..span.start].rsplit('\n').next().unwrap_or_default();
     let line = text[..span.start].matches('\n').count() + 1;
     let key = before.split_once('=').map(|(key, _)| key.trim());
     let plain = |key: &&str| key.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
     let key = key.filter(plain).map_or_else(String::new, |key| format!(", {key}"));
-    format!("line {line}{key}: {}", error.message())
+    format!("line {line}{key}: {message}")
 }
 
 /// The error for two sections that name one server. That server would have two separate sets of global locks.

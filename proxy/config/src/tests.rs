@@ -52,6 +52,8 @@ fn file_errors_do_not_print_values() {
         ("[[database]]\nurl = 'mysql://u:secret@h'\nlisten = 'secret'\n", "line 3, listen: "),
         ("\n\nurl = 'mysql://u:secret\n", "line 3, url: "),
         ("listn = 'secret'", "line 1: unknown field `listn`"),
+        ("database = 'postgres://u:secret@h/db'", "line 1, database: invalid type: string, expected"),
+        ("max_rows = 'a\", expected secret'", "line 1, max_rows: invalid type: string, expected"),
     ] {
         let error = toml::from_str::<Config>(text).unwrap_err();
         let said = super::without_values(text, &error);

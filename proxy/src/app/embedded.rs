@@ -89,7 +89,11 @@ fn settings(config: &Config) -> Option<Result<atone_tc_server::Config, String>> 
 
 /// Builds a coordinator's configuration from the keys in the proxy's file.
 fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
-    let wrong = |section| move |error: toml::de::Error| format!("{section} {}", error.message());
+    let wrong = |section| {
+        move |error: toml::de::Error| {
+            format!("{section} {}", atone_protocol::config_error::without_quoted_string(error.message()))
+        }
+    };
     let targets: Result<_, _> = config.targets.0.iter().cloned().map(toml::Table::try_into).collect();
     let defaults = atone_tc_server::Config::default();
     Ok(atone_tc_server::Config {

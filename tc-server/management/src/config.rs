@@ -211,7 +211,8 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
     let index = before.matches('\n').count();
     let key = text.lines().nth(index).and_then(|line| line.split_once('=')).map(|(key, _)| key.trim());
     let key = key.filter(|key| !key.contains([' ', ':'])).map(|key| format!(", key {key}"));
-    format!("line {}{}: {}\n", index + 1, key.unwrap_or_default(), error.message())
+    let message = atone_protocol::config_error::without_quoted_string(error.message());
+    format!("line {}{}: {message}\n", index + 1, key.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -223,6 +224,13 @@ mod tests {
         let config: Config = toml::from_str("").unwrap();
         assert_eq!((config.node_id, config.listen.as_str()), (None, "127.0.0.1:8091"));
         assert_eq!(config.snapshot_after, Config::default().snapshot_after);
+    }
+
+    #[test]
+    fn a_value_of_the_wrong_type_is_not_printed() {
+        let text = "target = 'amqp://u:secret@h'";
+        let said = describe(&toml::from_str::<Config>(text).unwrap_err(), text);
+        assert!(said.contains("invalid type") && !said.contains("secret"), "{said}");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 pub mod activity;
 pub mod address;
+pub mod config_error;
 pub mod convert;
 pub mod coverage;
 pub mod dependencies;
