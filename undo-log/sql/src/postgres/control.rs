@@ -42,6 +42,9 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
             _ => Some(set(tokens, at)),
         };
     }
+    if sets_xid_by_quoted_name(tokens) {
+        return Some(Err(Unsupported::control("atone.xid in double quotes (leave them out)")));
+    }
     let function_at = |at: usize| {
         // Unquoted names are already folded. A quoted name with a capital letter is another function.
         let name = tokens.name(at).filter(|name| *name == name.to_ascii_lowercase())?;
@@ -51,6 +54,19 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
 
     // The last two arguments are the readers for one argument of the call, and for the result column's alias.
     Some(Control::of_call(tokens, call, argument, |alias| alias.name(0)))
+}
+
+/// Whether a SET or RESET names the session's `atone.xid` in another way, as in `SET "atone.xid" = 'x'`. The server would store
+/// that, and the session's writes would stay outside the transaction. It compares such names without regard to quotes and case.
+fn sets_xid_by_quoted_name(tokens: Cursor<'_>) -> bool {
+    if !tokens.is(0, "SET RESET") {
+        return false;
+    }
+    let start = if tokens.is(1, "SESSION") { 2 } else { 1 };
+    let name_tokens =
+        (start..tokens.len()).take_while(|at| !tokens.is_punct(*at, b'=') && !tokens.is(*at, "TO"));
+    let name = name_tokens.flat_map(|at| tokens.spelling(at)).filter(|byte| **byte != b'"');
+    name.map(u8::to_ascii_lowercase).eq("atone.xid".bytes())
 }
 
 /// Parses `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT` or `RESET atone.xid`. `at` is the index of `atone`.

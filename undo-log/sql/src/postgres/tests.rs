@@ -210,6 +210,9 @@ fn own_functions() {
         "SELECT atone_join()",
         "SET atone.xid = 'a', 'b'",
         "SET atone.other = 1",
+        r#"SET "atone.xid" = 'a'"#,
+        r#"SET SESSION "Atone".xid TO 'a'"#,
+        r#"RESET "atone.xid""#,
         "INSERT INTO t VALUES (atone_begin())",
         "SELECT atone_begin('a' || 'b')",
     ] {
