@@ -37,6 +37,19 @@ async fn equal_rows_are_counted() {
 }
 
 #[tokio::test]
+async fn a_variable_in_the_condition_advances_once_for_each_row() {
+    let tables = "CREATE TABLE line (v INT); INSERT INTO line VALUES (1), (2), (3), (4), (5)";
+    let statements = [
+        "SET @n = 0",
+        "DELETE FROM line WHERE (@n := @n + 1) <= 2",
+        "SELECT @n",
+        "UPDATE line SET v = 0 WHERE (@n := @n + 1) = 7",
+        "SELECT @n",
+    ];
+    check("keyless_variable", tables, &statements).await;
+}
+
+#[tokio::test]
 async fn values_that_the_server_makes() {
     let statements = [
         "INSERT INTO log (f, c, doc, e) VALUES (0.3, 'b ', '[1]', 'x'), (0.3, 'b', '[1]', 'x')",

@@ -55,7 +55,8 @@ pub(crate) const MAX_LOCAL_KEYS: usize = 10_000;
 pub(crate) struct WritePlan {
     /// The table written. In a join, the first target.
     entry: Arc<Entry>,
-    /// The catalog's own entry for that table, which in a local plan has more columns than `entry`.
+    /// The catalog's own entry for that table. A local write needs only lock keys, so its `entry` is a copy with only the columns
+    /// of the table's keys (`Planner::written_entry`).
     whole_entry: Arc<Entry>,
     write: Arc<Write>,
     rows: WrittenRows,
@@ -165,7 +166,10 @@ impl Planner<'_> {
             Firing::of(write.verb, entry)
         };
 
-        // A local write has no undo, and its keys are taken from its text.
+        // `may_omit_key` says that the proxy may not know a new row's key from the statement. It decides which triggers that assign
+        // a key column are accepted.
+        //
+        // A local write has no undo, and its keys are taken from its text. So it makes the most cautious assumptions.
         if self.scope == Scope::Local {
             return Ok(Firing {
                 by_undo: Vec::new(),
@@ -307,7 +311,7 @@ impl<C: Catalog> Planner<'_, C> {
             return Err(Unsupported::new(what).into());
         }
 
-        // A local plan has only some of the table's columns. The test for a counter update needs all of them.
+        // A local plan has only the table's key columns. The test for a counter update needs all of them.
         let whole_entry = if is_local { self.entry(&write.table).await? } else { entry.clone() };
         Ok(WritePlan { entry, whole_entry, write, rows })
     }
@@ -363,6 +367,9 @@ impl<C: Catalog> Planner<'_, C> {
             let locked = query.locked(has_for_share_of);
             drop(query);
             image = locked;
+        } else if table.is_keyless() {
+            // Without a key, a write keeps its own condition even if that reads no further rows.
+            keep_variables = keeping_variables(&Selection::of(&image, settings.mode));
         }
 
         // A condition such as `WHERE id = 7` gives the whole key, and so names the only row that can match.
@@ -577,7 +584,7 @@ impl WritePlan {
         // The types of the other tables' columns are not known here, so any of them may be a year.
         let has_other_tables = write.join.is_some() || may_have_subquery_in_condition(write);
         if must_prove_values || (has_other_tables && has_short_year()) {
-            // The values from the LIMIT on stay literals.
+            // The values from the LIMIT on stay literals. They are counts that no column is compared with, so nothing converts them.
             let limit_offset = write.limit.unwrap_or(usize::MAX);
             let first_value_of_limit = write.params.partition_point(|offset| *offset < limit_offset);
             plan.prepared_image = run.values.prepared(&rows.image, first_value_of_limit..usize::MAX);
