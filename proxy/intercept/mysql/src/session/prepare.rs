@@ -52,15 +52,21 @@ pub(crate) async fn prepare(
         }
     };
 
-    // `comments` is `None` if the text cannot get a handle. It then has its own statement on the server. That always holds for
-    // a control statement, because its text names Atone, so its placeholder below is never lost.
+    // What the server prepares depends on the text:
+    //
+    // | The text | The server gets |
+    // |---|---|
+    // | Can be shared, which a control statement never can | `untagged`: the edited text without the comments around it |
+    // | Is a control statement | `instead`: a placeholder |
+    // | Needs an edit | `instead`: the edited text |
+    // | Any other | The client's `command` |
+    //
+    // `sql` follows the edits. `comments` is `None` if the text cannot get a handle, and so cannot be shared.
     let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
 
-    // The server may have to prepare another text than the client's, and `instead` is the command for that. For a control
-    // statement it is a placeholder.
     let mut instead = control.as_ref().map(|control| placeholder(control, command));
 
-    // Any other text has up to two edits. The end of its xid is *masked*, because the server logs statements, and whoever has a
+    // A text has up to two edits. The end of its xid is *masked*, because the server logs statements, and whoever has a
     // whole xid can join the transaction. Calls of ROW_COUNT() and FOUND_ROWS() are *pinned*: they read user variables instead,
     // because the proxy's own queries overwrite the server's values.
     let masked = sql.masked_text(&carried.tags);
@@ -192,7 +198,8 @@ async fn prepare_shared(
 }
 
 /// The placeholder that is prepared on the server for a control statement: it has the same number of parameters and one column.
-/// `SET @atone_xid` needs none, because the server runs that too.
+/// The proxy answers each execution itself. But the client needs a statement id and a description in the reply to its prepare,
+/// and the placeholder makes the server supply those. `SET @atone_xid` needs none, because the server runs that too.
 fn placeholder(control: &Control, command: &Command) -> Command {
     if control.function == Function::SetXid {
         return command.clone();

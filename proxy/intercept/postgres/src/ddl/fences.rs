@@ -14,6 +14,8 @@
 //! * `Cursor`: a cursor WITH HOLD, whose query runs inside the `COMMIT`. It needs a fence if it is known to write.
 //! * `Turn`: DDL with `CONCURRENTLY`. It gets a turn and no fence, so that others can keep writing.
 //!
+//! A turn needs a list of tables. DDL of any of these kinds whose tables are not known gets a fence around the whole database.
+//!
 //! The message tags here are `Q` (Query), `P` (Parse), `B` (Bind), `E` (Execute), `S` (Sync) and `F` (FunctionCall).
 //!
 //! `link.skips()` means that a message of this batch has failed, so the client's messages are skipped until its Sync.
@@ -71,7 +73,8 @@ impl Fences {
     }
 
     /// Whether a fence is up, which then guards the running call. It covers all tables that the procedure or function can reach.
-    /// The fences of DDL belong to `turns`, and do not count here.
+    /// The fences of DDL on known tables belong to `turns`, and do not count here. That of other DDL does, since it covers the whole
+    /// database.
     pub(crate) fn guard_a_call(&self) -> bool {
         !self.standing.is_empty()
     }
@@ -162,7 +165,8 @@ impl Fences {
             Need::Turn => Follow::Parts,
         };
         // An index that is built CONCURRENTLY needs no turn if it is *additive*: every row that an undo may restore fits into it.
-        // Its build blocks nobody, and changes nothing that a proxy knows.
+        // For such DDL, `text` is the statement itself. If it cannot be read as one, the DDL takes its turn.
+        // The build blocks nobody, and changes nothing that a proxy knows.
         if need == Need::Turn
             && let Some(ddl) = Ddl::read(text)
             && is_additive(&resource, ddl.altered.as_deref(), ddl.extension.as_ref()).await
@@ -230,6 +234,10 @@ impl Fences {
         let wait = link.lock_wait();
         match (need, reach) {
             (Need::Turn | Need::Fence(Follow::Parts | Follow::Schemas), Reach::Tables(tables)) => {
+                // `Online` is DDL with CONCURRENTLY. `ChangesParts` is DDL on a type, schema or index, which may change what an undo
+                // needs without locking a table. `is_alone` says that no other statement shares the transaction. The reach has all
+                // tables that the DDL concerns, so it neither locks others through foreign keys (`reaches_further`), nor computes
+                // their names (`is_computed`).
                 let wanted = Wanted {
                     family: backend_of(resource).family_named(&tables.written).await?,
                     kind: if need == Need::Turn { Kind::Online } else { Kind::ChangesParts },
