@@ -183,13 +183,13 @@ async fn copying() {
 async fn a_failed_parse_does_not_hide_a_write_that_was_prepared_in_sql() {
     for kind in Kind::postgres_versions() {
         for (write, parsed) in
-            [("UPDATE t SET v = 0 WHERE id = 1", "SELECT 1"), ("DELETE FROM t", "SHOW port")]
+            [("UPDATE t SET v = 0 WHERE id = 2", "SELECT 1"), ("DELETE FROM t WHERE id > 1", "SHOW port")]
         {
             let schema = impatient_schema(kind, "failed_parse", TABLE).await;
             let before = schema.dump().await;
             let mut holder = schema.raw(true).await.unwrap();
             holder.one("SELECT atone_begin()").await.unwrap();
-            holder.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
+            holder.query("UPDATE t SET v = 21 WHERE id = 2").await.unwrap();
 
             let mut raw = schema.raw(true).await.unwrap();
             raw.query(&format!("PREPARE s AS {write}")).await.unwrap();
