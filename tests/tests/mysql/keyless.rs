@@ -37,16 +37,27 @@ async fn equal_rows_are_counted() {
 }
 
 #[tokio::test]
-async fn a_variable_in_the_condition_advances_once_for_each_row() {
+async fn a_variable_in_the_condition_may_not_be_assigned() {
     let tables = "CREATE TABLE line (v INT); INSERT INTO line VALUES (1), (2), (3), (4), (5)";
-    let statements = [
-        "SET @n = 0",
-        "DELETE FROM line WHERE (@n := @n + 1) <= 2",
-        "SELECT @n",
-        "UPDATE line SET v = 0 WHERE (@n := @n + 1) = 7",
-        "SELECT @n",
-    ];
-    check("keyless_variable", tables, &statements).await;
+    let schema = schema("keyless_variable", tables).await;
+    for kind in Kind::mysql_servers() {
+        let before = schema.dump(kind).await;
+        for write in
+            ["DELETE FROM line WHERE (@n := @n + 1) <= 2", "UPDATE line SET v = 0 WHERE (@n := @n + v) = 3"]
+        {
+            let mut app = inside(&schema, kind, "SET @n = 0").await;
+            let (code, message) = app.error_of(write).await;
+            assert!(
+                code == 1235 && message.contains("assigns a variable"),
+                "{kind:?}: {write}: {code} {message}"
+            );
+            assert_eq!(app.one("SELECT @n").await.unwrap().as_deref(), Some("0"), "{kind:?}: {write}");
+            assert_eq!(schema.dump(kind).await, before, "{kind:?}: {write}");
+            app.roll_back_global().await.unwrap();
+        }
+    }
+    check("keyless_numbered", tables, &["SET @n = 9", "UPDATE line SET v = (@n := @n + 1) WHERE v < 4"])
+        .await;
 }
 
 #[tokio::test]

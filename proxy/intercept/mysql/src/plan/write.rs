@@ -367,9 +367,11 @@ impl<C: Catalog> Planner<'_, C> {
             let locked = query.locked(has_for_share_of);
             drop(query);
             image = locked;
-        } else if table.is_keyless() {
-            // Without a key, a write keeps its own condition even if that reads no further rows.
-            keep_variables = keeping_variables(&Selection::of(&image, settings.mode));
+        } else if table.is_keyless() && keeping_variables(&Selection::of(&image, settings.mode)).is_some() {
+            // Without a key, the write keeps its own condition, so an assignment in it would run twice. Restoring the variable is
+            // not enough, because MariaDB's DELETE may evaluate such a condition once, and its SELECT once for each row.
+            let what = "a write to a table without a key whose condition assigns a variable (set the variable first)";
+            return Err(Unsupported::new(what).into());
         }
 
         // A condition such as `WHERE id = 7` gives the whole key, and so names the only row that can match.
