@@ -35,6 +35,7 @@ mod joined_writes;
 mod keyless;
 mod keys;
 mod killed_commands;
+mod large_executions;
 mod load_sources;
 mod local_ddl;
 mod local_edge_cases;

@@ -8,7 +8,7 @@
 use super::{
     command::{Command, End},
     connection::Link,
-    relay::{LARGE, Relayed, pass_frames, reply_but_end},
+    relay::{Relayed, reply_but_end},
     result_set::{QueryResult, end_packet},
     settings_query::send_between,
     state::outside,
@@ -50,22 +50,6 @@ pub(crate) async fn run_in_transaction(
     reads_settings: bool,
 ) -> Result<RunInTransaction, End> {
     let begun = send_between(link, &BEGINS, reads_settings, command, &[]).await?;
-    relay_in_transaction(link, &begun).await
-}
-
-/// Like [`run_in_transaction`], for a large command whose first frame has not been read yet. `first` is that frame's length.
-pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
-    // The proxy may have turned multi-statements on for its own queries, and must restore the client's choice before one of the
-    // client's. This command's text is unread, so `LARGE` stands in for it, which is a payload that looks like a multi-statement.
-    link.server.restore_multi_statements(LARGE).await?;
-    link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
-    pass_frames(&mut link.client, &mut link.server, first).await?;
-    let begun = link.server.results(BEGINS.len()).await?;
-    relay_in_transaction(link, &begun).await
-}
-
-/// Relays the command's reply except for the last packet. `begun` has the results of the BEGINs before it.
-async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<RunInTransaction, End> {
     let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
 
     // The proxy has begun the transaction, so the status flags that the client gets must not show it.

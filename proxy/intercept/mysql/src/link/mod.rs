@@ -50,7 +50,6 @@ mod xa;
 pub(crate) use added_columns::{ExtendedRead, HeldReply, read_with_added_columns};
 pub(crate) use autocommit::{
     BEGIN, COMMIT, RunInTransaction, combined, ended_outside, log_unchecked_commit, run_in_transaction,
-    run_large_in_transaction,
 };
 pub(crate) use command::{Check, Command, End, STATEMENT_LIMIT, Stop};
 pub(crate) use connection::Link;

@@ -36,7 +36,7 @@ const MAX_LENGTH: usize = 1 << 30;
 const END_LIMIT: usize = 1 << 20;
 /// The payload that stands in for a large command which is streamed without being read. That command may be a multi-statement, so
 /// this is a COM_QUERY that looks like one.
-pub(crate) const LARGE: &[u8] = b"\x03;;";
+const LARGE: &[u8] = b"\x03;;";
 
 /// Commands whose replies carry transaction state tracking.
 const TRACKED_COMMANDS: [u8; 5] =
@@ -164,11 +164,7 @@ pub(crate) async fn stream_command(
 }
 
 /// Streams a large command to the server. `first` is the length of its first frame. A frame below the maximum length is the last.
-pub(crate) async fn pass_frames(
-    client: &mut Packets,
-    server: &mut ServerConnection,
-    first: usize,
-) -> io::Result<()> {
+async fn pass_frames(client: &mut Packets, server: &mut ServerConnection, first: usize) -> io::Result<()> {
     // The proxy may have enabled multi-statements for its own queries. The client's command must run under the client's option.
     server.restore_multi_statements(LARGE).await?;
     let mut length = first;

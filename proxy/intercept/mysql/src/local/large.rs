@@ -7,14 +7,11 @@
 //! `STATEMENT_LIMIT`, 64 MiB, no statement is analysed. A *fence* keeps global transactions out of tables while a statement runs
 //! that cannot be checked before it commits (`super::fenced`).
 
-use super::{
-    commit::finish_relayed,
-    fenced::{check_and_fence, lift_fence},
-};
+use super::fenced::{check_and_fence, lift_fence};
 use crate::{
-    link::{End, Link, RunInTransaction, STATEMENT_LIMIT, Stop, await_whole, run_large_in_transaction},
+    link::{End, Link, STATEMENT_LIMIT, Stop, await_whole},
     plan::Sql,
-    transaction::{Transaction, WriteEntry},
+    transaction::Transaction,
 };
 use atone_proxy_database::Reach;
 use atone_proxy_io::wire::mysql::{
@@ -31,8 +28,6 @@ pub(crate) enum Large {
     Passed,
     /// The command is buffered and analysed like a small one.
     Held,
-    /// The command is streamed, and is checked as if it had written every table.
-    Guarded,
     /// The command is buffered but not analysed. It may write and commit anything, so it runs behind a fence.
     Fenced,
 }
@@ -65,17 +60,10 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
         {
             Large::Held
         }
-        // From here on, the command has several frames. A query is buffered, because only `await_whole` gives its size.
-        command::QUERY if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT => Large::Held,
-        command::QUERY => Large::Fenced,
-        // An execution whose reads need no check is not buffered.
-        command::STMT_EXECUTE | command::STMT_BULK_EXECUTE if !may_read => Large::Guarded,
-        command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
-            if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT {
-                Large::Held
-            } else {
-                Large::Fenced
-            }
+        // From here on, the command has several frames. It is buffered, because only `await_whole` gives its size.
+        command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
+            let (size, _) = await_whole(&mut link.client).await?;
+            if size <= STATEMENT_LIMIT { Large::Held } else { Large::Fenced }
         }
         command::STMT_PREPARE => {
             // A prepare runs nothing. Its text is not kept, so the session only notes that it has a statement of unknown text.
@@ -87,12 +75,15 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
     })
 }
 
-/// Runs an unanalysed query behind a fence around the whole database.
+/// Runs an unanalysed query or execution behind a fence around the whole database.
 pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
     match check_and_fence(link, tx, Reach::Everything).await {
         Ok(()) => {
-            // The query may have an UNLOCK TABLES, so the table locks count as released.
-            link.state.tables_unlocked();
+            // A query may have an UNLOCK TABLES, so the table locks count as released. An execution is one statement with
+            // parameters, which that is not.
+            if link.client.arrived()[HEADER] == command::QUERY {
+                link.state.tables_unlocked();
+            }
             let relayed = relay_large(link, length).await;
             lift_fence(&mut link.server, relayed).await?;
 
@@ -102,31 +93,6 @@ pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: u
         Err(Stop::Refused(failure)) => link.refuse_large(&failure).await,
         Err(Stop::End(end)) => Err(end),
     }
-}
-
-/// Streams a `Large::Guarded` command, and counts it as a write of every table. In autocommit it runs in a transaction of the
-/// proxy, so that the check comes before the commit.
-pub(crate) async fn run_large_checked(
-    link: &mut Link,
-    tx: &mut Transaction,
-    length: usize,
-) -> Result<(), End> {
-    // Under LOCK TABLES, a statement is usually checked before it runs. To refuse this one then, the proxy would have to buffer
-    // it. So it forgets the table locks, and checks the write before its commit, as in any other session. In autocommit, the
-    // proxy's BEGIN really releases those locks.
-    link.state.tables_unlocked();
-    if !link.state.autocommits() {
-        tx.writes.add(vec![WriteEntry::anything(Reach::Everything)]);
-        return relay_large(link, length).await;
-    }
-    link.uninspected_command_sent();
-    let RunInTransaction { relayed, end, has_autocommitted } = run_large_in_transaction(link, length).await?;
-
-    // The reply has been relayed, except for its last packet, `end`. `finish_relayed` checks the write and commits before the
-    // client gets that. If the proxy's BEGIN was killed, the command has committed by itself, and nothing is left to check.
-    let written = (!has_autocommitted).then_some(WriteEntry::anything(Reach::Everything));
-    let failed = relayed.failed();
-    finish_relayed(link, tx, written.as_slice(), Vec::new(), &end, failed).await
 }
 
 /// Streams a large command outside a global transaction.

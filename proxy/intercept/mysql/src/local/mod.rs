@@ -32,7 +32,7 @@ pub(crate) use check::{check_so_far, run_xa_end};
 pub(crate) use commit::{finish_relayed, run_committing};
 pub(crate) use ddl::run_ddl;
 pub(crate) use fenced::run_fenced;
-pub(crate) use large::{Large, classify_large, fence_large, relay_large, run_large_checked};
+pub(crate) use large::{Large, classify_large, fence_large, relay_large};
 pub(crate) use locking_read::{lock_in_local, read_in_local};
 pub(crate) use observe::observe_local;
 pub(crate) use opaque_read::{checked_autocommit_read, run_unanalysed, stop_checked};

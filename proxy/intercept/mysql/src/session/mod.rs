@@ -32,7 +32,7 @@ mod xa;
 use crate::{
     handshake::Connected,
     link::{ControlResults, End, Link, STATEMENT_LIMIT, ServerConnection},
-    local::{Large, classify_large, fence_large, relay_large, run_large_checked},
+    local::{Large, classify_large, fence_large, relay_large},
     reserve::release_if_ended,
     shared::Frontend,
     transaction::Transaction,
@@ -211,8 +211,8 @@ impl Session {
 
     /// Runs a large untagged command without analysing it. Returns false if it must be analysed instead.
     async fn stream_large(&mut self, length: usize) -> Result<bool, End> {
-        // `Held` means that the command must be analysed. Otherwise it is streamed without a check (`Passed`), is streamed and
-        // checked as if it had written every table (`Guarded`), or runs while global transactions are kept out (`Fenced`).
+        // `Held` means that the command must be analysed. Otherwise it is streamed without a check (`Passed`), or runs
+        // while global transactions are kept out (`Fenced`).
         let large = classify_large(&mut self.link, length, self.reads.are_checked()).await?;
         let is_statement = self.link.client.arrived()[packet::HEADER] != command::STMT_SEND_LONG_DATA;
         if !matches!(large, Large::Held) {
@@ -228,7 +228,6 @@ impl Session {
         }
         match large {
             Large::Passed => relay_large(&mut self.link, length).await?,
-            Large::Guarded => run_large_checked(&mut self.link, &mut self.tx, length).await?,
             Large::Fenced => fence_large(&mut self.link, &mut self.tx, length).await?,
             Large::Held => return Ok(false),
         }

@@ -355,7 +355,7 @@ fn values(
     let mut params = Vec::with_capacity(count);
     for (at, kind) in types[..count].iter().enumerate() {
         params.push(if let Some(Some(data)) = long.get(at) {
-            Param::Text(data.clone())
+            if is_binary(kind[0]) { Param::Blob(data.clone()) } else { Param::Text(data.clone()) }
         } else if has_bit(nulls, at) {
             Param::Null
         } else {
@@ -423,10 +423,14 @@ fn value(reader: &mut PayloadReader<'_>, [kind, flags]: ParamType) -> Option<Par
         0x0b => time(reader),
         // The string types, ENUM, SET and JSON.
         0x0f | 0xfd | 0xfe | 0xf7 | 0xf8 | 0xf5 => Some(Param::Text(reader.lenenc_bytes()?.to_vec())),
-        // BIT, the BLOBs and GEOMETRY.
-        0x10 | 0xf9..=0xfc | 0xff => Some(Param::Blob(reader.lenenc_bytes()?.to_vec())),
+        _ if is_binary(kind) => Some(Param::Blob(reader.lenenc_bytes()?.to_vec())),
         _ => None,
     }
+}
+
+/// Whether this `MYSQL_TYPE_*` code is BIT, one of the BLOBs, or GEOMETRY. Their values are bytes, and have no character set.
+fn is_binary(kind: u8) -> bool {
+    matches!(kind, 0x10 | 0xf9..=0xfc | 0xff)
 }
 
 /// Reads a date. Its length is 0 for the zero date, 4 for a date alone, 7 with a time, and 11 with microseconds. `only_date`: the
