@@ -147,6 +147,11 @@ impl QueuedDdl {
         self.fence.as_ref().map(|_| &self.site.reach)
     }
 
+    /// Hands its fence over to the caller, who must then lift it. The tables stay closed.
+    pub fn take_fence(&mut self) -> Option<Fence> {
+        self.fence.take()
+    }
+
     /// Lifts its fence, and then opens the tables.
     #[dyn_future]
     pub async fn end(mut self) {
@@ -181,7 +186,7 @@ pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) 
     queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Statement).await?;
 
     // A successful `fence` has set the field. Only the fence is kept, so the tables open again as `queued` is dropped.
-    queued.fence.take().ok_or(refusal)
+    queued.take_fence().ok_or(refusal)
 }
 
 /// The tables that a statement may write. If those are unknown, it gives `FENCE`, which stands for the whole database.

@@ -5,7 +5,8 @@ use crate::case::impatient_schema;
 use atone_tests::fixture::Schema;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
-use atone_tests::servers::{Database, Kind, Proxy};
+use atone_tests::servers::{Coordinator, Database, Forwarder, Kind, Proxy, atone::Section};
+use atone_tests::session::Session;
 use atone_tests::sql;
 use atone_tests::wait::until;
 use mysql_async::Conn;
@@ -213,5 +214,60 @@ async fn a_trigger_of_a_recreated_test_schema_is_known_at_once() {
         let (code, message) = sql::error_of(&mut schema.app(kind).await, "UPDATE other SET v = 2").await;
         assert_eq!(code, 1205, "{kind:?}: {message}");
         assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
+    }
+}
+
+/// The link to the database is held, so the proxy's KILL does not reach the statement.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn ddl_keeps_its_fence_after_its_session_is_killed() {
+    let kind = Kind::Maria;
+    let database = Database::lease(kind).unwrap();
+    let mut dba = Session::open_as(SERVICE, kind, database.port(), "mysql").await.unwrap();
+    for statement in ["CREATE DATABASE shop", "CREATE TABLE shop.t (id INT PRIMARY KEY, v INT)"] {
+        dba.query(statement).await.unwrap();
+    }
+    let link = Forwarder::to(database.port()).unwrap();
+    let coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let section = Section::new(kind.resource(), &Database::url_at(kind, link.port()), "");
+    let proxy = Proxy::serving(Some(&coordinator), &[section]).unwrap();
+    let await_other_holder = async |previous: &str| {
+        until("the fence has another holder", async || {
+            let locks = coordinator.api().locks("table=shop.t").unwrap();
+            let holder = locks.first().and_then(|lock| lock["xid"].as_str()).unwrap_or_default().to_owned();
+            if holder == previous { Err(holder) } else { Ok(holder) }
+        })
+        .await
+    };
+
+    for ddl in ["TRUNCATE t", "ALTER TABLE t DROP v"] {
+        // The open transaction makes the DDL wait in the server.
+        dba.query("BEGIN").await.unwrap();
+        dba.query("SELECT id FROM shop.t").await.unwrap();
+        let mut app = Session::open(kind, proxy.port(kind), "shop").await.unwrap();
+        let id = app.query("SELECT CONNECTION_ID()").await.unwrap().concat().concat();
+        let running = tokio::spawn(async move { app.query(ddl).await });
+        let holder = await_other_holder("").await;
+        let state = format!("SELECT STATE FROM information_schema.PROCESSLIST WHERE ID = {id}");
+        until("the DDL waits for its table", async || {
+            let state = dba.query(&state).await.unwrap().concat().concat();
+            if state.contains("metadata lock") { Ok(()) } else { Err(state) }
+        })
+        .await;
+
+        link.hold(true);
+        let kill = ["sessions", "kill", kind.resource(), &id];
+        assert_eq!(atone_tests::api::atone(&coordinator.url(), &kill).unwrap().0, 0);
+        let holder = await_other_holder(&holder).await;
+        assert_ne!(holder, "", "{ddl}: the fence is renewed while the statement may run");
+
+        link.hold(false);
+        running.await.unwrap().unwrap_err();
+        until("the fence is lifted", async || {
+            let locks = coordinator.api().locks("table=shop.t").unwrap();
+            if locks.is_empty() { Ok(()) } else { Err(locks) }
+        })
+        .await;
+        dba.query("COMMIT").await.unwrap();
     }
 }

@@ -196,7 +196,7 @@ pub(crate) async fn run_ddl(
 
     // `WaitKind::Optional` only says that the server's lock timeout does not end this wait. It does not apply `OPTIONAL_WAIT`,
     // and a fence that is not raised in time still fails the DDL. `_parents` keeps the parent tables closed.
-    let (queued, _parents) = match link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await {
+    let (mut queued, _parents) = match link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await {
         Ok(Ok(turn)) => turn,
         Ok(Err(error)) => return link.fail(&ClientError::ddl(&error)).await,
         Err(Stopped::Disconnected) => return Err(End::Done),
@@ -213,12 +213,11 @@ pub(crate) async fn run_ddl(
             () = queued.run_online_once_locked(wait, || Box::pin(mysql.waits_for_metadata_lock(session))) => relay.await.map(drop),
         };
     }
+
+    // The connection keeps the fence, because the statement may outlast a session that has broken or was killed.
+    link.server.fence = queued.take_fence();
     let relayed = tx.relay(link, command).await.map(drop);
-    if relayed.is_err() {
-        // The session has broken, but the statement may still be running. The server closes its side once the statement has
-        // ended, so this wait keeps the fence up until then.
-        link.server.packets.close_and_wait().await;
-    }
+    let relayed = lift_fence(&mut link.server, relayed).await;
     queued.end().await;
     relayed
 }
