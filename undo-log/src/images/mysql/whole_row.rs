@@ -14,7 +14,7 @@ use super::{
 };
 use atone_sql::{
     mysql::sql::{hex, identifier, push_identifier},
-    table::{ColumnKind, Row, Table},
+    table::{Captured, ColumnKind, Row, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +62,7 @@ pub fn rows_condition<'r>(
 
 /// A part of a table, given by the values that some columns may have. It is read by the service account. The map has the allowed
 /// literals by column index, and `None` among them stands for NULL.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scope(BTreeMap<usize, BTreeSet<Option<String>>>);
 
 impl Scope {
@@ -103,6 +103,17 @@ impl Scope {
     /// Adds NULL to the values of a column, if it is restricted.
     pub fn allow_null(&mut self, column: usize) {
         self.0.entry(column).and_modify(|values| values.extend([None]));
+    }
+
+    /// Whether these rows of the scope have, in each restricted column, at least as many different values as the scope allows.
+    pub fn is_exhausted_by(&self, table: &Table, rows: &[Captured]) -> bool {
+        self.0.iter().all(|(column, allowed)| {
+            // A literal that the column rounds or pads does not count, because two of those may be stored as one value.
+            let exact =
+                allowed.iter().flatten().filter(|value| filled(value, table.storage(*column)) == **value);
+            let found = BTreeSet::from_iter(rows.iter().map(|row| row.row.0[*column].as_deref()));
+            found.len() >= exact.count()
+        })
     }
 
     /// The query for the images of its rows.

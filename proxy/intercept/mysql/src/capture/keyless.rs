@@ -26,7 +26,7 @@ use atone_proxy_branch::Change;
 use atone_proxy_database::Visibility;
 use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_sql::table::{Captured, ColumnKind, Datum, Table};
-use atone_undo_log::images::{mysql as mysql_images, mysql::proof};
+use atone_undo_log::images::mysql::{self as mysql_images, Scope, proof};
 
 /// A possible cause that the error names if the INSERT's rows are not found.
 const HINT: &str =
@@ -57,7 +57,7 @@ impl Baseline {
         if probes.rows.is_empty() && !probes.given.columns.is_empty() {
             return Ok(Self::NoRows);
         }
-        let query = query_by(probes, |_| true);
+        let query = scope_by(probes, |_| true).query(probes.table);
         Ok(Self::Existing(read_as_service(link, probes.table, Visibility::Latest, &[query]).await?))
     }
 
@@ -81,13 +81,15 @@ impl Baseline {
         };
 
         // Search by all values, then only by the numbers, because strings may have been cut off, and then in the whole table.
-        let mut queries = vec![
-            query_by(probes, |_| true),
-            query_by(probes, |kind| *kind == ColumnKind::Number),
-            query_by(probes, |_| false),
+        let mut scopes = vec![
+            scope_by(probes, |_| true),
+            scope_by(probes, |kind| *kind == ColumnKind::Number),
+            scope_by(probes, |_| false),
         ];
-        queries.dedup();
-        for query in queries.chunks(1) {
+        scopes.dedup();
+        for scope in scopes {
+            let query = &[scope.query(table)];
+
             // `existing` is the first query's result from before the INSERT, if it was read. Without it, the earlier state is the
             // committed rows with this branch's changes. The new rows are the `surplus`: with three equal rows after and one
             // before, two are new.
@@ -100,7 +102,10 @@ impl Baseline {
             };
             let after = read_as_service(link, table, Visibility::Latest, query).await?;
             let new = Captured::surplus(&after, &before);
-            if new.len() == inserted {
+
+            // If one of the evaluated values is missing, a row was stored with another value, and lies outside the scope. The
+            // count can then be right only because another session's row makes up for it.
+            if new.len() == inserted && scope.is_exhausted_by(table, &new) {
                 return Ok(new);
             }
             // There are too many new rows, so another session's are among them. A larger part of the table would have those too,
@@ -126,9 +131,9 @@ pub(crate) fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Capt
     evaluated.concat().chunks(table.columns.len()).map(image).collect()
 }
 
-/// The query for the rows that have the evaluated values in the columns of the chosen kinds.
-fn query_by(probes: &Probes<'_>, is_chosen: fn(&ColumnKind) -> bool) -> String {
-    probes.given.scope(probes.table, &probes.rows, is_chosen).query(probes.table)
+/// The part of the table whose rows have the evaluated values in the columns of the chosen kinds.
+fn scope_by(probes: &Probes<'_>, is_chosen: fn(&ColumnKind) -> bool) -> Scope {
+    probes.given.scope(probes.table, &probes.rows, is_chosen)
 }
 
 /// Applies the branch's earlier changes to committed rows of the table. That may add rows which the query would not match. They
