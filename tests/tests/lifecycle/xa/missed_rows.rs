@@ -44,6 +44,7 @@ pub(crate) async fn check(setup: &mut Setup, first: &mut Session, later: &mut Se
                 "INSERT INTO side SELECT id FROM all_t",
                 "DELETE FROM side USING t WHERE side.id = t.id",
                 "WITH w AS (DELETE FROM t WHERE id = 3) SELECT 1",
+                "WITH w AS (UPDATE t SET v = 0 WHERE v = 30 RETURNING id) SELECT count(*) FROM w",
                 "MERGE INTO t USING (SELECT 3 AS id) s ON t.id = s.id WHEN MATCHED THEN DELETE",
                 "DO 'BEGIN DELETE FROM t WHERE id = 3; END'",
             ],
@@ -71,6 +72,16 @@ pub(crate) async fn check(setup: &mut Setup, first: &mut Session, later: &mut Se
         run(first, "BEGIN").await;
         assert_eq!(first.query(&tagged("CALL clear_30()", &xid)).await.unwrap_err().0, refused);
         run(first, "ROLLBACK").await;
+
+        // An EXECUTE may set the level too, long after its text was seen.
+        let set_level = "'SET TRANSACTION ISOLATION LEVEL READ COMMITTED'";
+        for prepare in
+            [format!("PREPARE s FROM {set_level}"), format!("SET @s = {set_level}; PREPARE s FROM @s")]
+        {
+            run(first, &format!("{prepare}; BEGIN; SELECT 1 FROM side; ROLLBACK; EXECUTE s; BEGIN")).await;
+            assert_eq!(first.query(&tagged("CALL clear_30()", &xid)).await.expect_err(&prepare).0, refused);
+            run(first, "ROLLBACK").await;
+        }
     }
     for sql in indirect.iter().chain(&INDIRECT_READS) {
         run(later, "BEGIN").await;
