@@ -79,10 +79,11 @@ impl<'a> StoredBranch<'a> {
     /// Makes its changes final.
     #[dyn_future]
     pub async fn keep(&self) -> Result<(), BackendError> {
-        self.settle_messages(Settlement::Deliver).await?;
+        // The messages of a prepared branch become visible only with its commit.
         if self.is_prepared {
             xa::commit(self.backend, self.xid, self.id).await?;
         }
+        self.settle_messages(Settlement::Deliver).await?;
 
         // The undo record goes last, because it keeps the branch listed, so that the operator can repeat a command that has
         // failed. `Unknown` says that nothing has shown the server to be writable yet, so the deletion on MySQL checks that

@@ -1,12 +1,16 @@
 //! Follows the procedures of `docs/recovery.md`, with the commands as that page prints them.
 
-use crate::deployment::{admin, app, create_shop, rollback_works, run, section, start_error, until_health};
+use crate::deployment::{
+    admin, app, create_shop, port, rollback_works, run, section, start, start_error, until_health,
+};
 use crate::manual::{line, shell};
 use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::target::Target;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::{
     api::{Api, atone},
+    form::tagged,
     wait::until,
 };
 use std::path::PathBuf;
@@ -174,6 +178,37 @@ async fn the_orphans_of_a_lost_volume_are_undone_or_kept() {
         until_values(database, &["10", "20"]).await;
     }
     assert!(atone(operator.api.url(), &["audit", "--xid", &kept]).unwrap().1.contains("orphans keep"));
+}
+
+#[tokio::test]
+async fn the_messages_of_orphans_follow_the_operators_choice() {
+    for mode in ["at", "xa"] {
+        let database = Database::lease(Kind::Maria).unwrap();
+        let mut direct = create_shop(&database).await;
+        let target = Target::start().unwrap();
+        let keys = format!("mode = \"{mode}\"\noutbox = true\n");
+        let mut proxy = start(&(section(&database.url()) + &keys + &target.section("events", ""))).unwrap();
+        let operator = Operator::of(&proxy);
+        let [undone, kept] = [(); 2].map(|()| operator.api.begin("order", 600_000).unwrap());
+        for (id, xid, payload) in [(2, &undone, "undone"), (3, &kept, "kept")] {
+            let insert = tagged(&format!("INSERT INTO t VALUES ({id}, 0)"), xid);
+            let publish = tagged(&format!("SELECT atone_publish('events', '{payload}', '{payload}')"), xid);
+            run(&mut app(Kind::Maria, port(&proxy)).await, &format!("BEGIN; {insert}; {publish}; COMMIT"))
+                .await;
+        }
+
+        proxy.kill9();
+        std::fs::remove_dir_all(proxy.config().with_file_name("data")).unwrap();
+        proxy.restart().unwrap();
+        operator.follow("atone orphans undo", &undone, "--yes").unwrap();
+        operator.follow("atone orphans keep", &kept, "--yes").unwrap();
+        until("the outbox is empty", async || {
+            let messages = direct.query("SELECT message_key, state FROM atone.outbox").await.unwrap();
+            if messages.is_empty() { Ok(()) } else { Err((mode, messages)) }
+        })
+        .await;
+        assert_eq!(Vec::from_iter(target.calls("").into_iter().map(|call| call.body)), ["kept"], "{mode}");
+    }
 }
 
 #[tokio::test]
