@@ -1,6 +1,7 @@
 //! Tables with triggers.
 
 use crate::case::{Mode, check, check_modes, error_of, schema};
+use atone_tests::postgres::{PgFixture, sql};
 use atone_tests::servers::Kind;
 
 /// What triggers write is captured, and the undo fires none.
@@ -133,6 +134,44 @@ async fn references_to_rows_restored_quietly_or_not() {
             schema.fixture.api().rollback(&xid).unwrap();
             assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
             assert_eq!(schema.dump().await, before, "{kind:?}: {write}");
+        }
+    }
+}
+
+/// Disabling a trigger also disables the checks of foreign keys, and the undo cannot repeat one on a generated column.
+#[tokio::test]
+async fn an_undo_breaks_no_foreign_key_on_a_generated_column() {
+    let tables =
+        "CREATE TABLE parent (id int PRIMARY KEY, code int GENERATED ALWAYS AS (id + 100) STORED UNIQUE);
+        INSERT INTO parent VALUES (1);
+        CREATE TABLE by_id (id int PRIMARY KEY, parent int GENERATED ALWAYS AS (id) STORED REFERENCES parent);
+        INSERT INTO by_id VALUES (1);
+        CREATE TABLE by_code (id int PRIMARY KEY, code int REFERENCES parent (code));
+        CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE TRIGGER noted AFTER INSERT OR DELETE ON # FOR EACH ROW EXECUTE FUNCTION nothing()";
+    let orphans = "SELECT (SELECT count(*) FROM by_id WHERE parent NOT IN (SELECT id FROM parent))
+        + (SELECT count(*) FROM by_code WHERE code NOT IN (SELECT code FROM parent))";
+    // Each case has the table with the trigger, a global write, and a direct write with which the undo conflicts.
+    let cases = [
+        ("by_id", "DELETE FROM by_id", "DELETE FROM parent"),
+        ("parent", "INSERT INTO parent VALUES (2)", "INSERT INTO by_code VALUES (1, 102)"),
+    ];
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        for (table, global_write, direct_write) in cases {
+            let schema =
+                fixture.schema(kind, &format!("generated_{table}"), &tables.replace('#', table)).await;
+            let app = schema.app().await;
+            let direct = schema.direct().await;
+            app.batch_execute("SELECT atone_begin()").await.unwrap();
+            let (code, message) = sql::error_of(&app, global_write).await;
+            // The direct write fails if the global one was refused.
+            let _ = direct.batch_execute(direct_write).await;
+            app.batch_execute("SELECT atone_rollback()").await.unwrap();
+
+            let count: i64 = direct.query_one(orphans, &[]).await.unwrap().get(0);
+            assert_eq!(count, 0, "{kind:?}: {global_write}");
+            assert!(code == "0A000" && message.contains("generated column"), "{kind:?}: {code} {message}");
         }
     }
 }

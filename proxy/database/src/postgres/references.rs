@@ -73,8 +73,8 @@ impl Tx {
                     params.len()
                 ));
             }
-            // A foreign key with a NULL references nothing.
-            // One on a generated column is skipped too, because the image lacks that column.
+            // A foreign key with a NULL references nothing. None is on a generated column, which the image would lack, because
+            // the checks of such a table are never turned off.
             if conditions.len() < columns.len() {
                 continue;
             }

@@ -71,7 +71,10 @@ pub(super) const QUERY: &str = "SELECT n.nspname AS schema, c.relname AS name, c
         JOIN pg_proc p ON p.oid = g.tgfoid WHERE NOT g.tgisinternal AND g.tgenabled IN ('O', 'A')) AS trigger_bodies, \
     EXISTS (SELECT FROM tree t JOIN pg_constraint d ON d.conrelid = t.oid AND d.condeferrable \
     WHERE d.contype = 'x' OR d.contype = 'u' AND EXISTS (SELECT FROM pg_attribute a \
-    WHERE a.attrelid = t.oid AND a.attnum = ANY (d.conkey) AND a.attgenerated <> '')) AS has_unverifiable_constraint, \
+    WHERE a.attrelid = t.oid AND a.attnum = ANY (d.conkey) AND a.attgenerated <> '')) \
+        OR EXISTS (SELECT FROM tree t JOIN pg_attribute a ON a.attrelid = t.oid AND a.attgenerated <> '' \
+            JOIN pg_constraint f ON f.contype = 'f' AND (f.conrelid = t.oid AND a.attnum = ANY (f.conkey) \
+                OR f.confrelid = t.oid AND a.attnum = ANY (f.confkey))) AS has_unverifiable_constraint, \
     EXISTS (SELECT FROM tree t WHERE row_security_active(t.oid)) AS policies_bind_service_account, \
     c.relforcerowsecurity AND NOT (SELECT rolsuper OR rolbypassrls FROM pg_roles WHERE oid = c.relowner) AS policies_bind_owner, \
     EXISTS (SELECT FROM pg_policy w WHERE w.polrelid = c.oid AND CASE WHEN w.polcmd = 'r' THEN NOT w.polpermissive \
@@ -126,8 +129,9 @@ pub(super) struct TableFacts {
     /// Only its triggers can run a user's code. It has no rules or heirs, and no user's function in its types, defaults,
     /// constraints or indexes.
     pub has_code_only_in_triggers: bool,
-    /// It has a deferrable exclusion constraint, or a deferrable unique constraint on a generated column. PostgreSQL checks those
-    /// with triggers, so suppressing triggers would turn them off, and the undo cannot check them by itself.
+    /// It has a deferrable exclusion constraint, or a generated column in a deferrable unique constraint or in a foreign key.
+    /// PostgreSQL checks those with triggers, so suppressing triggers would turn them off, and the undo cannot check them by
+    /// itself.
     pub has_unverifiable_constraint: bool,
     /// A CHECK or NOT NULL is `NOT VALID`, so an old row may violate it.
     pub has_unvalidated_constraint: bool,
@@ -253,8 +257,8 @@ impl TableFacts {
             "It is enabled ALWAYS or REPLICA. Wait until the tool that has added it, such as pg_repack, has finished, or run \
              ALTER TABLE … ENABLE TRIGGER"
         } else if may_suppress_triggers {
-            "Disabling it would also disable the check of a deferrable exclusion constraint, or of a deferrable unique constraint on a \
-             generated column. Make that constraint NOT DEFERRABLE"
+            "Disabling it would also disable the check of a deferrable exclusion constraint, or of a deferrable unique constraint or a \
+             foreign key on a generated column. Make that constraint NOT DEFERRABLE, or use an ordinary column"
         } else {
             "To let the undo disable ordinary triggers, run: GRANT SET ON PARAMETER session_replication_role TO the service account"
         }
