@@ -22,7 +22,7 @@ const DEFAULT: &str = "ALTER TABLE # ALTER price SET DEFAULT price()";
 const TRIGGER: &str = "CREATE TRIGGER priced BEFORE INSERT ON # FOR EACH ROW EXECUTE FUNCTION set_price()";
 
 /// A definition, and a statement that then stores the price in the relation `#`.
-const FORMS: [(&str, &str); 25] = [
+const FORMS: [(&str, &str); 29] = [
     ("", "INSERT INTO # VALUES (2, price())"),
     (DEFAULT, "INSERT INTO # VALUES (2)"),
     (DEFAULT, "UPDATE # SET price = DEFAULT"),
@@ -40,6 +40,10 @@ const FORMS: [(&str, &str); 25] = [
         "",
         "PREPARE one (int) AS SELECT set_config('a.b', $1::text, false); EXECUTE one(price()); UPDATE # SET price = current_setting('a.b')::int",
     ),
+    ("", "PREPARE one AS UPDATE # SET price = price(); EXPLAIN ANALYZE EXECUTE one"),
+    ("DROP TABLE #", "PREPARE one AS TABLE prices; CREATE TABLE # AS EXECUTE one"),
+    ("DROP TABLE #", "PREPARE one (int) AS SELECT price() + $1 AS price; CREATE TABLE # AS EXECUTE one(0)"),
+    ("DROP TABLE #", "PREPARE one AS TABLE prices; EXPLAIN ANALYZE CREATE TABLE # AS EXECUTE one"),
     ("", "DO 'BEGIN UPDATE # SET price = price(); END'"),
     ("", "CALL #_store(price())"),
     ("DROP TABLE #", "CREATE TABLE # AS TABLE prices"),
@@ -185,5 +189,43 @@ async fn code_that_names_its_schema_waits_for_no_table_of_another() {
         let mut writer = fixture.schema(Kind::Pg15, "written", TABLE).await.impatient().raw(true).await.unwrap();
         let answer = writer.query("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();
         assert_eq!(error_in(&answer), Default::default(), "{code}");
+    }
+}
+
+/// A cursor runs its query's functions at each FETCH, so they may meet a change that is newer than the cursor.
+#[tokio::test]
+async fn a_cursor_returns_no_undecided_value_however_it_was_opened() {
+    const LOCK_NOT_AVAILABLE: &str = "55P03";
+    let opener = "CREATE FUNCTION opened() RETURNS text LANGUAGE plpgsql AS
+        $$DECLARE c refcursor = 'c'; BEGIN OPEN c FOR SELECT price() FROM generate_series(1, 2); RETURN c; END$$";
+    let forms = [
+        ("SELECT", "SELECT opened()"),
+        ("SELECT", "DO 'BEGIN PERFORM opened(); END'"),
+        ("PREPARE one AS SELECT opened()", "EXECUTE one"),
+        ("PREPARE one (text) AS SELECT $1", "EXECUTE one(opened())"),
+        ("PREPARE one AS VALUES (opened())", "EXPLAIN ANALYZE EXECUTE one"),
+        ("PREPARE one AS UPDATE notes SET note = opened() RETURNING id", "EXECUTE one"),
+    ];
+    let notes = "CREATE TABLE notes (id int PRIMARY KEY, note text); INSERT INTO notes VALUES (1)";
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "late_cursors", &format!("{PRICES}; {opener}; {notes}")).await;
+        let mut wrong = Vec::new();
+        for (prepare, open) in forms {
+            let mut reader = schema.raw(true).await.unwrap();
+            for statement in ["SET atone.lock_wait = 20", prepare, "BEGIN", open] {
+                assert_eq!(error_in(&reader.query(statement).await.unwrap()).0, "", "{statement}");
+            }
+            let mut writer = schema.raw(true).await.unwrap();
+            writer.one("SELECT atone_begin('writer', 600000)").await.unwrap();
+            writer.one("UPDATE prices SET price = 11 RETURNING id").await.unwrap();
+            let (code, _) = error_in(&reader.query("FETCH c").await.unwrap());
+            if code != LOCK_NOT_AVAILABLE {
+                wrong.push(format!("{prepare}; {open}: '{code}'"));
+            }
+            reader.query("ROLLBACK").await.unwrap();
+            assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        }
+        assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
     }
 }

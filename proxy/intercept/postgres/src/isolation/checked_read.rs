@@ -165,6 +165,17 @@ fn has_unchecked_rows(link: &Link, statement: &Statement, is_first: bool, has_la
     may_read_tables(link, statement) || !has_known_reads
 }
 
+/// Whether the statement is an EXECUTE that is known to run no routine which reads rows. An EXECUTE always has
+/// `has_later_snapshots`, because its text does not show what it reads, so the prepared statement decides.
+fn executes_no_routine(link: &Link, statement: &Statement) -> bool {
+    // One parenthesis opens the arguments, so a second one may be a call, as in `EXECUTE p(f())`.
+    if statement.plan.traits.has_second_parenthesis {
+        return false;
+    }
+    let Some(executed) = link.executed_by(statement) else { return false };
+    !executed.statement.plan.reads(backend_of(&link.resource)).has_later_snapshots
+}
+
 /// Whether the statement may call a function that has an effect although it writes no rows, such as `nextval`.
 fn has_effects_beyond_rows(statement: &Statement) -> bool {
     let traits = &statement.plan.traits;
@@ -195,9 +206,8 @@ impl CheckedRead {
             return Ok(None);
         }
 
-        // The routine may open a cursor, so a later FETCH in this block must be checked. An EXECUTE is left out: it always has
-        // `has_later_snapshots`, merely because its text does not show what it reads.
-        if has_later_snapshots && link.block.is_open() && !statement.starts_with(&["EXECUTE"]) {
+        // The routine may open a cursor, so a later FETCH in this block must be checked.
+        if has_later_snapshots && link.block.is_open() && !executes_no_routine(link, statement) {
             link.portals.routine_has_read();
         }
 

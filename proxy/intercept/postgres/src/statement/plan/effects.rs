@@ -187,7 +187,8 @@ impl Plan {
 
             // The text of an `EXECUTE` or `FETCH` does not show what it reads. Nor does one that uses an operator, a cast or a
             // domain whose function may read a table (`reads_unnamed`).
-            let reads_unnamed = effects.reached.reads_unnamed || self.starts_with(&["EXECUTE", "FETCH"]);
+            let reads_unnamed =
+                effects.reached.reads_unnamed || self.traits.runs_prepared || self.starts_with(&["FETCH"]);
             if reads_unnamed {
                 reads = Reads { searches: Searches::Everywhere, has_later_snapshots: true };
             }

@@ -80,6 +80,8 @@ pub(crate) struct Traits {
     /// The statement has more than one opening parenthesis. `EXECUTE p(1)` has one for its arguments, so a second one may be a
     /// function call, as in `EXECUTE p(f())`.
     pub(crate) has_second_parenthesis: bool,
+    /// The statement may run a prepared one. It is an `EXECUTE`, or has one inside, as in `CREATE TABLE t AS EXECUTE p`.
+    pub(crate) runs_prepared: bool,
     /// By its first words, the statement is of a kind that may write rows. Callers use it to tell which `Unsupported` statements
     /// may do so, such as `CREATE TABLE … AS`. It holds for any `SELECT` too, which may call a function.
     pub(crate) kind_may_write_rows: bool,
@@ -179,6 +181,7 @@ impl Traits {
             may_select_all: text.contains(&b'*'),
             calls,
             has_second_parenthesis: places(text, b"(").nth(1).is_some(),
+            runs_prepared: runs_prepared(text, outline),
             kind_may_write_rows,
             may_change_existing_rows: !is_write && may_change_existing_rows(sql),
             names_write: mentions_any("INSERT UPDATE DELETE MERGE"),
@@ -194,6 +197,17 @@ impl Traits {
             plain_target,
         }
     }
+}
+
+/// See [`Traits::runs_prepared`]. The `EXECUTE FUNCTION` of a trigger does not count.
+fn runs_prepared(text: &[u8], outline: Option<&Outline<'_>>) -> bool {
+    if !starts_with(text, "EXPLAIN CREATE") {
+        return starts_with(text, "EXECUTE");
+    }
+    let Some(outline) = outline else { return mentions(text, b"EXECUTE") };
+    let tokens = outline.cursor();
+    let is_trigger_action = |at: usize| tokens.is(at + 1, "FUNCTION PROCEDURE") && tokens.has("TRIGGER");
+    tokens.indexes().any(|at| tokens.is(at, "EXECUTE") && !is_trigger_action(at))
 }
 
 fn role_of_single_statement(text: &[u8]) -> BlockRole {
