@@ -220,3 +220,68 @@ async fn an_undo_during_the_statement_is_noticed() {
         }
     }
 }
+
+/// At this level the check of a statement's rows passes at once, and cannot stand in for the check of its write.
+#[tokio::test]
+async fn a_session_at_read_uncommitted_waits_too() {
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skipped_uncommitted", TABLE).await;
+        let app = schema.app().await;
+        let holder = hold(&app).await;
+        app.batch_execute("SET atone.lock_wait = 0; SET atone.isolation = 'read_uncommitted'").await.unwrap();
+        let prepare = "PREPARE one AS INSERT INTO t VALUES ($1) ON CONFLICT DO NOTHING RETURNING id;
+            CREATE FUNCTION added(int) RETURNS int LANGUAGE sql
+            AS 'INSERT INTO t VALUES ($1) ON CONFLICT DO NOTHING RETURNING id'";
+        app.batch_execute(prepare).await.unwrap();
+        let indirect = [
+            "WITH a AS (INSERT INTO t VALUES (#) ON CONFLICT DO NOTHING RETURNING id), b AS (DELETE FROM t WHERE id = 0) TABLE a",
+            "EXECUTE one(#)",
+            "SELECT added(#)",
+        ];
+        for form in BY_ROW.iter().chain(&BY_TABLE).chain(&indirect) {
+            expect(&app, &form.replace('#', "-2"), "55P03").await;
+        }
+        decide(&schema, &app, "rollback", &holder).await;
+    }
+}
+
+/// The row becomes undecided while the statement runs, so the wait before the statement cannot have seen it.
+#[tokio::test]
+async fn a_function_that_returns_a_row_skips_no_row_that_has_just_become_undecided() {
+    let writes =
+        ["INSERT INTO t VALUES (-2) ON CONFLICT DO NOTHING", "UPDATE t SET mail = 'new' WHERE v = 0"];
+    let waiters = "SELECT count(*)::text FROM pg_locks WHERE relation = 'gate'::regclass AND NOT granted";
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skipped_meanwhile", &format!("{TABLE}; CREATE TABLE gate ()")).await;
+        let first = schema.app().await;
+        let gate = schema.direct().await;
+        for isolation in ["read_committed", "read_uncommitted"] {
+            for write in writes {
+                let second = schema.app().await;
+                let setup = format!(
+                    "CREATE OR REPLACE FUNCTION late() RETURNS int LANGUAGE plpgsql
+                        AS $$BEGIN PERFORM FROM gate; {write}; RETURN 1; END$$;
+                    SET atone.lock_wait = 20; SET atone.isolation = '{isolation}'"
+                );
+                second.batch_execute(&setup).await.unwrap();
+                gate.batch_execute("BEGIN; LOCK TABLE gate").await.unwrap();
+                let change_meanwhile = async {
+                    wait::until("the function waits at the gate", async || {
+                        let count = sql::one(&gate, waiters).await.unwrap();
+                        if count.as_deref() == Some("1") { Ok(()) } else { Err(count) }
+                    })
+                    .await;
+                    let holder = create(&first).await;
+                    for change in ["INSERT INTO t VALUES (-2)", "UPDATE t SET v = 5 WHERE id = -1"] {
+                        first.batch_execute(&tagged(change, &holder)).await.unwrap();
+                    }
+                    gate.batch_execute("COMMIT").await.unwrap();
+                    holder
+                };
+                let (error, holder) = tokio::join!(sql::error_of(&second, "SELECT late()"), change_meanwhile);
+                decide(&schema, &first, "rollback", &holder).await;
+                assert_eq!(error.0, "55P03", "{kind:?}, {isolation}: {write}: {error:?}");
+            }
+        }
+    }
+}

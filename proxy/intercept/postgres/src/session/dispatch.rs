@@ -209,6 +209,13 @@ impl Session {
             && let Some(read) = boxed(|| CheckedRead::begin(link, txn, reads, kind, execution)).await?
         {
             Box::pin(run_watched(link, txn, how.watch, execution)).await?;
+
+            // That check covers the rows that the statement has read. One that may also write, as through a function, must not
+            // have missed any rows either.
+            if matches!(execution.statement.class(), Class::Counted(_)) {
+                let selected = reserved.selected.clone();
+                Box::pin(missed_rows::note(link, txn, execution, selected, reserved.into_checks())).await;
+            }
             return Ok(read.buffered(link).map_or(Check::None, |read| Check::Reply(Box::new(read))));
         }
 
