@@ -6,6 +6,7 @@
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
+use atone_tests::wait::until;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, InfileData};
 
@@ -143,4 +144,50 @@ async fn no_form_of_statement_hides_the_write_of_its_function() {
         }
         assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
     }
+}
+
+/// The row becomes undecided while the statement runs, so the wait before the statement cannot have seen it.
+#[tokio::test]
+async fn a_routine_skips_no_row_that_has_just_become_undecided() {
+    const LOCK_WAIT_TIMEOUT: u16 = 1205;
+    let tables = "CREATE TABLE t (id INT PRIMARY KEY, v INT, w INT); INSERT INTO t VALUES (1, 0, 0);\n";
+    let waiters = "SELECT MAX(ID) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'";
+    let fixture = Fixture::private();
+    let schema = fixture.schema("skipped_meanwhile", tables).await.impatient();
+    let mut wrong = Vec::new();
+    for kind in Kind::mysql_servers() {
+        let mut gate = schema.direct(kind).await;
+        let mut holder = schema.app(kind).await;
+        for write in ["INSERT IGNORE INTO t VALUES (2, 0, 0)", "UPDATE t SET w = 1 WHERE v = 0"] {
+            let body = format!("DO GET_LOCK('gate', 60), RELEASE_LOCK('gate'); {write};");
+            for definition in [
+                "DROP FUNCTION IF EXISTS late".to_owned(),
+                "DROP PROCEDURE IF EXISTS later".to_owned(),
+                format!("CREATE FUNCTION late() RETURNS INT DETERMINISTIC BEGIN {body} RETURN 1; END"),
+                format!("CREATE PROCEDURE later() BEGIN {body} END"),
+            ] {
+                holder.query_drop(definition).await.unwrap();
+            }
+            for statement in ["SELECT late()", "DO late()", "SET @a = late()", "CALL later()"] {
+                let mut app = schema.app(kind).await;
+                gate.query_drop("DO GET_LOCK('gate', 60)").await.unwrap();
+                let change_meanwhile = async {
+                    until("the routine waits at the gate", async || {
+                        sql::one(&mut gate, waiters).await.unwrap().ok_or("nobody waits")
+                    })
+                    .await;
+                    sql::begin(&mut holder).await.unwrap();
+                    holder.query_drop("INSERT INTO t VALUES (2, 9, 0)").await.unwrap();
+                    holder.query_drop("UPDATE t SET v = 5 WHERE id = 1").await.unwrap();
+                    gate.query_drop("DO RELEASE_LOCK('gate')").await.unwrap();
+                };
+                let (error, ()) = tokio::join!(sql::error_of(&mut app, statement), change_meanwhile);
+                assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back");
+                if error.0 != LOCK_WAIT_TIMEOUT {
+                    wrong.push(format!("{kind:?}: {statement} with {write}: {error:?}"));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
