@@ -78,9 +78,16 @@ pub(crate) async fn check(setup: &mut Setup, first: &mut Session, later: &mut Se
         for prepare in
             [format!("PREPARE s FROM {set_level}"), format!("SET @s = {set_level}; PREPARE s FROM @s")]
         {
-            run(first, &format!("{prepare}; BEGIN; SELECT 1 FROM side; ROLLBACK; EXECUTE s; BEGIN")).await;
-            assert_eq!(first.query(&tagged("CALL clear_30()", &xid)).await.expect_err(&prepare).0, refused);
-            run(first, "ROLLBACK").await;
+            for begin in ["; BEGIN", ""] {
+                run(
+                    first,
+                    &format!("{prepare}; BEGIN; SELECT 1 FROM side; ROLLBACK; DO 0; EXECUTE s{begin}"),
+                )
+                .await;
+                let called = first.query(&tagged("CALL clear_30()", &xid)).await;
+                assert_eq!(called.map_err(|(code, _)| code), Err(refused.to_owned()), "{prepare}{begin}");
+                run(first, "ROLLBACK").await;
+            }
         }
     }
     for sql in indirect.iter().chain(&INDIRECT_READS) {

@@ -40,8 +40,6 @@ pub(crate) struct LevelTracker {
     is_given_level_used: bool,
     /// The transaction with the other level was seen open, so its end restores the default.
     begun: bool,
-    /// A PREPARE of the session may have defined a statement that sets a level.
-    may_have_prepared_level: bool,
 }
 
 impl LevelTracker {
@@ -85,11 +83,6 @@ impl LevelTracker {
             mentions(sql, b"TX_ISOLATION") || (mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION"));
         let sets_level = names_level && effect(sql) != Effect::None;
 
-        // The text of a PREPARE may come from a variable, whose value is not known here.
-        if starts_with(sql, &["PREPARE"]) {
-            self.may_have_prepared_level |= names_level || sql.contains(&b'@');
-        }
-
         // A SET SESSION outside a transaction changes only the default. Inside one, it leaves the transaction at its old level.
         let may_run_any_set = starts_with(sql, &["CALL", "EXECUTE"]);
         let may_override = may_run_any_set || (sets_level && (in_transaction || !sets_only_default(sql)));
@@ -101,10 +94,9 @@ impl LevelTracker {
         self.given = None;
         self.is_given_level_used = false;
 
-        // A CALL or EXECUTE shows no level. It leaves the own level unknown, but counts as lowering it only if it may be the
-        // EXECUTE of a prepared SET.
+        // A CALL or EXECUTE shows no level. It leaves the own level unknown, but does not set `lowered`, which follows only the
+        // statements whose own text sets a level.
         if !sets_level {
-            self.lowered |= self.may_have_prepared_level && starts_with(sql, &["EXECUTE"]);
             return;
         }
 
