@@ -64,9 +64,13 @@ impl Client {
         self.execute(&id, BLOB, &value).await
     }
 
-    /// Runs a statement whose parameter is sent as long data.
-    async fn execute_long(&mut self, sql: &str, value_type: u8, value: &str) -> Result<u8, u16> {
+    /// Runs a statement with a short parameter, which `is_long_data` sends ahead of the execution.
+    async fn execute_with(&mut self, sql: &str, value_type: u8, is_long_data: bool) -> Result<u8, u16> {
+        let value = "a";
         let id = self.prepare(sql).await;
+        if !is_long_data {
+            return self.execute(&id, value_type, &[&[1], value.as_bytes()].concat()).await;
+        }
         self.0.command(&[b"\x18", &id[..], &[0, 0], value.as_bytes()].concat()).await.unwrap();
         self.execute(&id, value_type, &[]).await
     }
@@ -125,11 +129,18 @@ async fn a_large_execution_writes_no_undecided_row() {
 
 /// The type of a parameter decides whether the server compares it as text or as bytes.
 #[tokio::test]
-async fn long_data_chooses_the_same_rows_as_directly() {
+async fn a_string_parameter_chooses_the_same_rows_as_directly() {
     let tables = "CREATE TABLE word (id INT PRIMARY KEY, w VARCHAR(9), v INT);
         INSERT INTO word VALUES (1, 'a', 0), (2, 'A', 0), (3, 'B', 0), (4, 'b', 0)";
     let schema = impatient_schema("long_data_types", tables).await;
-    let conditions = ["w = ?", "w <> ?", "w > ? ORDER BY id LIMIT 1", "w <= ?", "CONCAT(w) LIKE ?"];
+    let conditions = [
+        "w = ?",
+        "w <> ?",
+        "w > ? ORDER BY id LIMIT 1",
+        "id < 2 AND ? = 'A'",
+        "id = 1 OR UPPER(?) LIKE BINARY w",
+        "id = LOCATE(?, 'Aa')",
+    ];
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut control = schema.app(kind).await;
@@ -137,16 +148,16 @@ async fn long_data_chooses_the_same_rows_as_directly() {
         let mut direct = Client(Raw::connect(port, APP, &schema.name, Capabilities::Old).await.unwrap());
         let mut client = Client::connect(&schema, kind).await;
         for condition in conditions {
-            for value_type in [BLOB, VAR_STRING] {
-                let case = format!("{kind:?}, type {value_type}: {condition}");
+            for (value_type, is_long_data) in [(BLOB, true), (BLOB, false), (VAR_STRING, true)] {
+                let case = format!("{kind:?}, type {value_type}, long data {is_long_data}: {condition}");
                 let write = format!("UPDATE word SET v = 1 WHERE {condition}");
-                let expected = direct.execute_long(&write, value_type, "a").await;
+                let expected = direct.execute_with(&write, value_type, is_long_data).await;
                 let written = schema.dump(kind).await;
                 direct.query("UPDATE word SET v = 0").await.unwrap();
 
                 let xid = sql::create(&mut control).await.unwrap();
                 assert_eq!(
-                    client.execute_long(&tagged(&write, &xid), value_type, "a").await,
+                    client.execute_with(&tagged(&write, &xid), value_type, is_long_data).await,
                     expected,
                     "{case}"
                 );

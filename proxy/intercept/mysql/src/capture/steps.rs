@@ -76,7 +76,7 @@ pub(crate) async fn first_queries_with_image(
     queries.push("SELECT 1".to_owned());
     let mut results = first_queries(link, entries, job.autocommit, &queries).await?;
     let rows = Box::pin(query_with_parameters(link, command, &image.text, &image.parameters)).await?;
-    let why = "its condition has long data beside a parameter that the server may convert";
+    let why = "the parameters of its condition cannot be read";
     results.pop();
     results.push(rows.ok_or_else(|| refused(&job.plan.entry.name, why))?);
     Ok(results)

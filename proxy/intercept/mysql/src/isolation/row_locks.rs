@@ -257,7 +257,7 @@ async fn query_prepared_keys(
     let command = &read.statement.command;
     let keys =
         query_with_parameters(link, command, &query.text, &query.parameters).await.map_err(End::Broken)?;
-    let why = "it has long data beside a parameter that the server may convert";
+    let why = "its parameters cannot be read";
     keys.ok_or_else(|| LockFailure::Unreadable(why.into()))
 }
 

@@ -75,8 +75,7 @@ pub(crate) async fn prepare_in_place(
 }
 
 /// Runs one of the proxy's queries, whose columns are all strings, as a prepared statement. It takes its parameters from the
-/// client's `command`, and `parameters` has their indexes there. `None` if one of them came separately, by
-/// COM_STMT_SEND_LONG_DATA.
+/// client's `command`, and `parameters` has their indexes there. `None` if they cannot be read.
 pub(crate) async fn query_with_parameters(
     link: &mut Link,
     command: &Command,

@@ -162,6 +162,11 @@ impl Values {
         self.parameters_in(query).all(Param::compares_as_its_literal)
     }
 
+    /// Whether a parameter of a query has a binary type.
+    pub(super) fn has_blob(&self, query: &Fragments) -> bool {
+        self.parameters_in(query).any(|param| matches!(param, Param::Blob(_)))
+    }
+
     /// Whether one of the values from the index `first` on is a string parameter of one to three zeros. MySQL takes that for the
     /// year 0000, and its literal for 2000.
     pub(super) fn has_zero_as_text(&self, first: usize) -> bool {

@@ -578,10 +578,12 @@ impl WritePlan {
         // Unproven values are worth the round trip in two cases:
         //
         // * The write may run on its captured keys. It would then change the wrong rows, and its row count would not show that.
-        // * A value is known to differ from its literal: a short year, or a time with a zone such as `+05:45`. The row count would
-        //   show that, but the write would fail.
+        // * A value is known to differ from its literal: a short year, a time with a zone such as `+05:45`, or bytes that MySQL
+        //   may take for text. The row count would usually show that, but the write would fail.
         let may_run_on_keys = !write.stable || rows.compared.is_some();
-        let is_worth_round_trip = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
+        let may_differ =
+            may_lack_century || run.values.has_zone(&rows.image) || run.values.has_blob(&rows.image);
+        let is_worth_round_trip = may_run_on_keys || may_differ;
         let must_prove_values = !plan.has_proven_values && is_worth_round_trip;
         // The types of the other tables' columns are not known here, so any of them may be a year.
         let has_other_tables = write.join.is_some() || may_have_subquery_in_condition(write);

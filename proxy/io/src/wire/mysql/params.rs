@@ -77,7 +77,9 @@ impl Param {
             Self::Number(digits) => !digits.contains(['.', 'e', 'E']),
             Self::Double(number) => number.fract() == 0.0 && number.abs() < EXACT_LIMIT,
             // A string with a dot or a colon may be a fraction or a time.
-            Self::Text(bytes) | Self::Blob(bytes) => !bytes.iter().any(|byte| b".:".contains(byte)),
+            Self::Text(bytes) => !bytes.iter().any(|byte| b".:".contains(byte)),
+            // MySQL may take such a parameter for text, depending on its place in the statement. Its literal is always bytes.
+            Self::Blob(_) => false,
             Self::Temporal(..) | Self::DateWithTime(_) => false,
         }
     }
@@ -229,7 +231,7 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
 }
 
 /// An execution that has only the `chosen` parameters of another, by their indexes. Its statement id is 0. `types` and `long` are as
-/// in [`execute`]. None if a chosen one came as long data.
+/// in [`execute`]. Long data becomes an ordinary value. None if the execution is malformed.
 pub fn selection(
     payload: &[u8],
     count: usize,
@@ -261,14 +263,16 @@ pub fn selection(
     let mut kinds = vec![TYPES_FOLLOW];
     let mut bytes = Vec::new();
     for (place, &at) in chosen.iter().enumerate() {
-        if is_long(at) {
-            return None;
-        }
         kinds.extend(types.get(at)?);
 
         // With query attributes, each type has a name, which is empty for a parameter.
         if attributes {
             kinds.push(0);
+        }
+        if let Some(Some(data)) = long.get(at) {
+            put_lenenc(&mut bytes, data.len() as u64);
+            bytes.extend_from_slice(data);
+            continue;
         }
         match values.get(at)? {
             Some(value) => bytes.extend_from_slice(value),
