@@ -55,15 +55,6 @@ impl Client {
         }
     }
 
-    /// Sets Atone's isolation of plain reads.
-    pub(crate) async fn set_isolation(&mut self, isolation: &str) {
-        let setting = match self.session {
-            Session::MySql(_) => "@atone_isolation",
-            Session::Postgres(_) => "atone.isolation",
-        };
-        self.must(&format!("SET {setting} = '{isolation}'")).await;
-    }
-
     /// Runs a statement that may not fail.
     pub(crate) async fn must(&mut self, sql: &str) -> Rows {
         self.session.query(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"))

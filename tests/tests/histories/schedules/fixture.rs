@@ -21,8 +21,6 @@ pub(crate) struct Fixture {
     pub kind: Kind,
     /// The lock wait of the sessions that use a proxy.
     pub lock_wait_ms: u32,
-    /// Atone's isolation level for those sessions, if it is not the default.
-    pub isolation: Option<&'static str>,
     direct: Vec<Option<Client>>,
     /// Fills and reads the tables, directly.
     owner: Client,
@@ -73,7 +71,6 @@ impl Fixture {
         Ok(Self {
             kind,
             lock_wait_ms,
-            isolation: None,
             direct,
             owner,
             views,
@@ -104,9 +101,6 @@ impl Fixture {
             let port = self.proxies[usize::from(number == MAX_SESSIONS - 1)].port(self.kind);
             let mut client = Client::open(self.kind, port, SCHEMA, number).await.expect("the proxy accepts");
             client.set_lock_wait(self.lock_wait_ms).await;
-            if let Some(isolation) = self.isolation {
-                client.set_isolation(isolation).await;
-            }
             clients.push(Some(client));
         }
         clients

@@ -1,7 +1,7 @@
 //! Schedules in which Atone can give a lock error or a wait that one database does not have. `docs/contributing/rare-cases.md` lists their causes.
 //!
 //! Each file in `written` has one schedule, as `ATONE_SCHEDULE_SEED` prints it, and its outcome after `expect:`. Lines with
-//! `hold:` order its race, as `holds` describes. A line with `isolation:` names a level other than the default.
+//! `hold:` order its race, as `holds` describes.
 //! The answers and rows must still be those of one database.
 
 use super::executor::Route;
@@ -24,10 +24,10 @@ static FILES: LazyLock<Vec<String>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Whether a file has this very schedule at the default level, so that its own test asserts the outcome.
+/// Whether a file has this very schedule, so that its own test asserts the outcome.
 pub(crate) fn has(schedule: &Schedule) -> bool {
     let text = text_of(schedule);
-    FILES.iter().any(|file| file.ends_with(&text) && values(file, "isolation").is_empty())
+    FILES.iter().any(|file| file.ends_with(&text))
 }
 
 /// Both releases of PostgreSQL get the same schedules.
@@ -147,7 +147,6 @@ async fn each_has_its_documented_outcome(kind: Kind) {
         let [expected] = values(file, "expect")[..] else { panic!("a file has one outcome:\n{file}") };
         let holds = values(file, "hold").into_iter().map(Hold::read).collect();
         fixture.set_holds(holds).expect("the proxies restart");
-        fixture.isolation = values(file, "isolation").pop();
         let outcome = outcome(&mut fixture, &schedule).await;
         if outcome != expected {
             wrong.push(format!("{kind:?}, seed {}: got {outcome:?}, and not {expected:?}", schedule.seed));
