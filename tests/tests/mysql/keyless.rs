@@ -173,16 +173,17 @@ async fn a_row_that_was_changed_behind_the_proxy_blocks_the_undo() {
     }
 }
 
-/// The server cuts one row's value, and another session has an uncommitted copy of the other row.
+/// The server cuts one row's value, and another session has an uncommitted row that equals the other one.
 #[tokio::test]
 async fn another_sessions_row_is_not_taken_for_a_row_that_was_cut() {
     const RETRY: u16 = 1213;
     let schema = impatient_schema("keyless_cut", "CREATE TABLE entry (n TINYINT, word VARCHAR(3))").await;
     for kind in Kind::mysql_servers() {
-        for cut_row in ["(1, 'too long')", "(2, 'too long')", "(300, 'x')", "(300, 'y')", "(-300, 'z')"] {
+        let cut_rows = ["(1, 'too long')", "(2, 'too long')", "(300, 'x')", "(300, 'y')", "(-300, 'z')"];
+        for (cut_row, word) in cut_rows.into_iter().flat_map(|row| [(row, "x"), (row, "X")]) {
             let mut other = schema.direct(kind).await;
             other.query_drop("BEGIN").await.unwrap();
-            other.query_drop("INSERT INTO entry VALUES (2, 'x')").await.unwrap();
+            other.query_drop(format!("INSERT INTO entry VALUES (2, '{word}')")).await.unwrap();
             let mut app = inside(&schema, kind, "SET sql_mode = ''").await;
             let (code, message) =
                 app.error_of(&format!("INSERT INTO entry VALUES {cut_row}, (2, 'x')")).await;
@@ -190,7 +191,7 @@ async fn another_sessions_row_is_not_taken_for_a_row_that_was_cut() {
             assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {cut_row}");
 
             let rows = sql::one(&mut other, "SELECT GROUP_CONCAT(n, word) FROM entry").await.unwrap();
-            assert_eq!(rows.as_deref(), Some("2x"), "{kind:?}: {cut_row}");
+            assert_eq!(rows, Some(format!("2{word}")), "{kind:?}: {cut_row}");
             assert_eq!(code, RETRY, "{kind:?}: {cut_row}: {message}");
             other.query_drop("DELETE FROM entry").await.unwrap();
         }

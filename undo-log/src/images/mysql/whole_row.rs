@@ -105,13 +105,22 @@ impl Scope {
         self.0.entry(column).and_modify(|values| values.extend([None]));
     }
 
-    /// Whether these rows of the scope have, in each restricted column, at least as many different values as the scope allows.
+    /// Whether every value that the scope allows occurs in these rows, which are in the scope.
     pub fn is_exhausted_by(&self, table: &Table, rows: &[Captured]) -> bool {
         self.0.iter().all(|(column, allowed)| {
+            let kind = &table.columns[*column].kind;
+            let found = BTreeSet::from_iter(rows.iter().filter_map(|row| row.row.0[*column].as_deref()));
+
+            // A collation may let `'a'` and `'A'` both match one allowed text, so several texts are compared by their bytes.
+            if matches!(kind, ColumnKind::Char(_) | ColumnKind::Text(_)) && allowed.len() > 1 {
+                let literals = BTreeSet::from_iter(found.iter().map(|value| kind.literal(value)));
+                return allowed.is_subset(&literals);
+            }
+
+            // Other values may be stored in another spelling, such as `1.00` for `1`, but in only one. So counting them suffices.
             // A literal that the column rounds or pads does not count, because two of those may be stored as one value.
             let exact =
                 allowed.iter().flatten().filter(|value| filled(value, table.storage(*column)) == **value);
-            let found = BTreeSet::from_iter(rows.iter().map(|row| row.row.0[*column].as_deref()));
             found.len() >= exact.count()
         })
     }
