@@ -17,6 +17,7 @@ mod leftovers;
 mod loads;
 mod manual;
 mod missed_rows;
+mod new_tenants;
 mod opaque_reads;
 mod plain_reads;
 mod queues;
@@ -75,6 +76,7 @@ macro_rules! tests {
             guards::a_load_right_after_its_own_rollback_passes,
             missed_rows::no_row_is_missed_while_there_is_no_leader,
             missed_rows::no_row_is_missed_without_a_reservation,
+            new_tenants::a_new_tenant_is_checked_at_once,
             cascades::a_delete_waits_for_the_rows_of_its_cascades,
             unique_values::a_write_waits_for_the_holder_of_its_unique_value,
             unique_values::a_duplicate_key_error_stands_only_if_the_existing_row_does,

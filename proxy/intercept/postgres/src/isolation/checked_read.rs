@@ -436,7 +436,7 @@ impl CheckedRead {
         // While no table at all has an undecided change, the read passes whichever tables it uses. So if the catalog has not yet
         // been refreshed for this statement (`is_code_confirmed`), the check assumes that it uses all tables, which saves that
         // refresh.
-        let names = if is_quiet && !statement.plan.is_code_confirmed(backend_of(&link.resource)) {
+        let names = if is_quiet && !txn.targets.is_code_confirmed(&link.resource, statement) {
             any_table().to_vec()
         } else {
             table_names(link, txn, statement).await

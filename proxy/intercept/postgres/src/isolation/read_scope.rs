@@ -67,8 +67,8 @@ fn runs_reading_code(link: &Link, statement: &Statement) -> bool {
 async fn is_known(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let is_legible = statement.is_utf8() && (link.uses_utf8() || statement.text.is_ascii());
     // The service account cannot see what the open transaction has created. `confirm_code` makes sure that the cached catalog has
-    // all views and functions that existed when the statement was first sent.
-    is_legible && !txn.targets.has_ddl() && statement.plan.confirm_code(backend_of(&link.resource)).await
+    // the statement's views and functions.
+    is_legible && !txn.targets.has_ddl() && txn.targets.confirm_code(&link.resource, statement).await
 }
 
 /// The names that a statement's tables may have in lock keys, in lower case and without their schemas.

@@ -6,7 +6,6 @@
 //! has those two flags. To *resolve* them is to look them up in the service account's catalog and to store them in the statement
 //! (`hides`), where its routing finds them.
 
-use crate::catalog::backend_of;
 use crate::{
     link::Link,
     statement::{Statement, Subject},
@@ -56,14 +55,11 @@ pub(crate) fn resolve_bound_side_effects(
 }
 
 /// Refreshes the proxy's copy of the catalog, and resolves the side effects again. The copy may be a second old, and so lack a
-/// function or trigger that was not created through a proxy. The statement's plan remembers the refresh (`is_code_confirmed`), so
-/// later runs skip it until the copy changes.
+/// function or trigger that was not created through a proxy. Later runs usually skip the refresh (`is_code_confirmed`).
 pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement) {
-    let resource = link.resource.clone();
-    let backend = backend_of(&resource);
     if txn.captures(link)
-        && !statement.plan.is_code_confirmed(backend)
-        && statement.plan.confirm_code(backend).await
+        && !txn.targets.is_code_confirmed(&link.resource, statement)
+        && txn.targets.confirm_code(&link.resource, statement).await
     {
         let has_uncommitted_ddl = txn.targets.has_ddl();
         statement.hides(hidden_in(link, txn, statement, has_uncommitted_ddl));

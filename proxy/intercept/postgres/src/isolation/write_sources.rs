@@ -62,7 +62,7 @@ pub(crate) async fn await_sources(
         any_table(),
     ) {
         // If this fails, `rows_read` counts all tables.
-        statement.plan.confirm_code(backend_of(&link.resource)).await;
+        txn.targets.confirm_code(&link.resource, statement).await;
     }
     if !may_read_tables(link, statement) {
         return Ok(None);

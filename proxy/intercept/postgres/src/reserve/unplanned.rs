@@ -107,9 +107,13 @@ pub(super) async fn wait(
     let plan = &execution.statement.plan;
 
     // Find the tables and conditions that the statement may use.
-    let found = plan.searches(backend, own).await;
-    let on_path = |path: &[String]| plan.searches_on_path(&backend.side_effects(), own, path);
-    let uses = uses_in_session(link, txn, searcher, &found, &on_path).await?;
+    let uses = if txn.targets.confirm_code(&resource, &execution.statement).await {
+        let found = plan.searches(backend, own);
+        let on_path = |path: &[String]| plan.searches_on_path(&backend.side_effects(), own, path);
+        uses_in_session(link, txn, searcher, &found, &on_path).await?
+    } else {
+        uses_of(link, txn, searcher, &Searches::Everywhere).await?
+    };
     if uses.is_empty() {
         return Ok(None);
     }
@@ -146,7 +150,7 @@ pub(crate) async fn rows_read(
     let plan = &execution.statement.plan;
 
     // The catalog's snapshot may lack a new function or trigger. If that cannot be ruled out, the statement may read any table.
-    if !plan.confirm_code(backend).await {
+    if !txn.targets.confirm_code(&resource, &execution.statement).await {
         return Ok(TableUses::whole(&Reach::Everything));
     }
     let reads = plan.reads(backend);

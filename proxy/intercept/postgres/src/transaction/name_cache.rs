@@ -32,6 +32,8 @@ pub struct NameCache {
     pub(crate) guesses: Cache<(u64, String), (Option<u32>, Instant)>,
     /// The tables of which the session's role may read only some columns, by name context and OID.
     pub(crate) column_grants: Cache<(u64, u32), ()>,
+    /// The contexts, each by its [`NameContext::given_key`], for which the catalog's snapshot has been checked against the database.
+    pub(crate) confirmed_contexts: Cache<u64, ()>,
 }
 
 impl Default for NameCache {
@@ -40,6 +42,7 @@ impl Default for NameCache {
             resolutions: Cache::new(CAPACITY),
             guesses: Cache::new(CAPACITY),
             column_grants: Cache::new(CAPACITY),
+            confirmed_contexts: Cache::new(CAPACITY),
         }
     }
 }
@@ -77,6 +80,8 @@ struct State {
     after_commit: u64,
     /// The longest lifetime among the changes that a rollback may still revert.
     revertible: Option<Lifetime>,
+    /// The latest value that a statement has spelled out. It is never a [`unique`] number.
+    last_given: u64,
 }
 
 /// A stand-in for an unknown value, which equals no other.
@@ -95,6 +100,9 @@ impl State {
         };
         let before = *self;
         self.current = number();
+        if value != Value::Unknown {
+            self.last_given = self.current;
+        }
         if lifetime == Lifetime::Connection {
             // For an unknown value, this gives another number than `current` has. The assignment may have been local after all,
             // so the value may change at the commit.
@@ -122,6 +130,13 @@ impl NameContext {
     /// Two contexts with the same key resolve names alike.
     pub(crate) fn key(&self) -> u64 {
         self.key
+    }
+
+    /// Like [`Self::key`], by the latest values that statements have spelled out. A value in doubt does not change it. So it has few
+    /// distinct values, even if each transaction calls a function that sets the role.
+    pub(crate) fn given_key(&self) -> u64 {
+        let settings = [Setting::SearchPath, Setting::Role, Setting::Authorization];
+        hashed((self.origin, settings.map(|setting| self.settings[setting as usize].last_given)))
     }
 
     /// Like [`Self::key`], for a [`Resolution`], which also depends on `atone.lock_wait`.

@@ -472,6 +472,29 @@ impl Targets {
         }
     }
 
+    /// Makes sure that the catalog's snapshot has the views, routines and triggers of a statement. The snapshot may be a second
+    /// old, and lack those that were not created through a proxy. So it is checked against the database if the statement is new to
+    /// it, or if no session has used this session's role and `search_path` before. For example, a new tenant's schema has views of
+    /// its own, although its statements are those of all other tenants. False if the catalog cannot be read.
+    pub(crate) async fn confirm_code(&self, resource: &Resource, statement: &Statement) -> bool {
+        if self.is_code_confirmed(resource, statement) {
+            return true;
+        }
+        let backend = backend_of(resource);
+        if Box::pin(backend.refresh_side_effects()).await.is_err() {
+            return false;
+        }
+        statement.plan.note_code_confirmed(backend);
+        self.shared.confirmed_contexts.insert(self.context.given_key(), ());
+        true
+    }
+
+    /// Whether [`Self::confirm_code`] has nothing to check.
+    pub(crate) fn is_code_confirmed(&self, resource: &Resource, statement: &Statement) -> bool {
+        statement.plan.is_code_confirmed(backend_of(resource))
+            && self.shared.confirmed_contexts.get(&self.context.given_key()).is_some()
+    }
+
     /// Reloads the side effects after this session's DDL, so that later statements need not wait for the next periodic load.
     pub(crate) async fn refresh_catalog(&mut self, resource: &Resource) {
         if std::mem::take(&mut self.stale_catalog) {

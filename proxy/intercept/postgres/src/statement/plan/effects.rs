@@ -127,12 +127,8 @@ impl Plan {
     }
 
     /// How the statement, and the code that it runs, choose the rows that they write or lock. `own` says whether the searches in
-    /// the statement's own text are included.
-    pub(crate) async fn searches(&self, backend: &Postgres, own: OwnSearches) -> Arc<FoundSearches> {
-        if !self.confirm_code(backend).await {
-            let searches = Searches::Everywhere;
-            return Arc::new(FoundSearches { searches, spans_schemas: false, depends_on_path: false });
-        }
+    /// the statement's own text are included. Like [`Self::reads`], it uses the current snapshot.
+    pub(crate) fn searches(&self, backend: &Postgres, own: OwnSearches) -> Arc<FoundSearches> {
         let catalog = backend.side_effects();
         let find = || {
             let schemas = RefCell::new(BTreeSet::new());
@@ -155,25 +151,18 @@ impl Plan {
         cached.get_or_init(find).clone()
     }
 
-    /// Makes sure that the catalog has the code which existed when the statement was first sent. The snapshot may be a second old, and
-    /// lack a function or trigger that was not created through a proxy. False if the catalog cannot be read.
-    pub(crate) async fn confirm_code(&self, backend: &Postgres) -> bool {
-        if !self.is_code_confirmed(backend) {
-            if Box::pin(backend.refresh_side_effects()).await.is_err() {
-                return false;
-            }
-            self.effects(&backend.side_effects()).is_confirmed.store(true, Ordering::Relaxed);
-        }
-        true
+    /// Notes that the current snapshot has just been checked against the database. `Targets::confirm_code` does that check.
+    pub(crate) fn note_code_confirmed(&self, backend: &Postgres) {
+        self.effects(&backend.side_effects()).is_confirmed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether [`Self::confirm_code`] has succeeded under the current snapshot.
+    /// Whether [`Self::note_code_confirmed`] was called under the current snapshot.
     pub(crate) fn is_code_confirmed(&self, backend: &Postgres) -> bool {
         self.effects(&backend.side_effects()).is_confirmed.load(Ordering::Relaxed)
     }
 
     /// The rows that the statement, and the code that it runs, may return or copy. It uses the current snapshot, which is sure to
-    /// have the statement's code only after [`Self::confirm_code`].
+    /// have the statement's code only after `Targets::confirm_code`.
     pub(crate) fn reads(&self, backend: &Postgres) -> Arc<FoundReads> {
         let catalog = backend.side_effects();
         let effects = self.effects(&catalog);
