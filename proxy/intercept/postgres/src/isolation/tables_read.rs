@@ -115,13 +115,14 @@ impl Touched {
         let whole = || TableUses::whole(&Reach::only(self.tables.iter().cloned().collect()));
         let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
 
-        // The conditions describe all that it reads only if it calls no function that may read further tables.
+        // The conditions describe all that it reads only if it calls no function that may read further tables, whether by name or
+        // through an operator or a cast (`reads_unnamed`).
         let is_plain_read = is_plain_read(link, statement).await;
         let reads_only_named_tables = match statement.class() {
             Class::Write(_) | Class::Locking(Some(_)) => !statement.calls(),
             _ => is_plain_read,
         };
-        if !reads_only_named_tables {
+        if !reads_only_named_tables || link.effects_of(statement).reached.reads_unnamed {
             return whole();
         }
         let Some(conditions) = statement.plan.conditions() else { return whole() };

@@ -25,12 +25,16 @@ const MYSQL_ROUTINES: [&str; 3] = [
     "CREATE PROCEDURE get_price(OUT result INT) SELECT price INTO result FROM product WHERE id = 1",
     "CREATE TRIGGER fill BEFORE INSERT ON quote FOR EACH ROW SET NEW.price = (SELECT price FROM product WHERE id = NEW.id)",
 ];
-const POSTGRES_ROUTINES: [&str; 4] = [
+const POSTGRES_ROUTINES: [&str; 8] = [
     "CREATE FUNCTION price_of(wanted INT) RETURNS INT STABLE LANGUAGE sql AS 'SELECT price FROM product WHERE id = wanted'",
     "CREATE PROCEDURE get_price(INOUT result INT) LANGUAGE sql AS 'SELECT price FROM product WHERE id = 1'",
     "CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS \
      'BEGIN NEW.price = (SELECT price FROM product WHERE id = NEW.id); RETURN NEW; END'",
     "CREATE TRIGGER fill BEFORE INSERT ON quote FOR EACH ROW EXECUTE FUNCTION fill()",
+    "CREATE OPERATOR ### (FUNCTION = price_of, RIGHTARG = INT)",
+    "CREATE TYPE priced AS (price INT)",
+    "CREATE FUNCTION to_priced(wanted INT) RETURNS priced STABLE LANGUAGE sql AS 'SELECT price FROM product WHERE id = wanted'",
+    "CREATE CAST (INT AS priced) WITH FUNCTION to_priced",
 ];
 
 const REPRICE: &str = "UPDATE product SET price = 77 WHERE id = 1";
@@ -66,6 +70,29 @@ const READS: &[(Servers, &str, &str, &str)] = &[
     ),
 ];
 
+/// PostgreSQL: values that read the first product's price without naming a function.
+const UNNAMED_READS: [&str; 2] = ["### 1", "(1::priced).price"];
+/// Scripts that return such a value, which takes the place of `@`.
+const USES_OF_VALUE: [&str; 5] = [
+    "SELECT @",
+    "SELECT @ FROM job",
+    "SELECT @ FROM product WHERE id = 2",
+    "SELECT @ FROM job FOR UPDATE",
+    "CREATE TABLE copied (price INT) | INSERT INTO copied SELECT @ FROM job | SELECT price FROM copied",
+];
+
+/// The reads with an operator or a cast, in autocommit and in a transaction block.
+fn unnamed_reads() -> Vec<String> {
+    let mut scripts = Vec::new();
+    for value in UNNAMED_READS {
+        for script in USES_OF_VALUE.map(|script| script.replace('@', value)) {
+            scripts.push(format!("BEGIN | {script}"));
+            scripts.push(script);
+        }
+    }
+    scripts
+}
+
 pub(crate) async fn an_indirect_read_gets_committed_values(database: Database) {
     let kind = database.kind();
     let routines: &[&str] = if kind.is_postgres() { &POSTGRES_ROUTINES } else { &MYSQL_ROUTINES };
@@ -74,14 +101,19 @@ pub(crate) async fn an_indirect_read_gets_committed_values(database: Database) {
     let section = Section::of(&fixture.database, &format!("local_writes = \"pass\"\n{keys}"));
     let passing_proxy = Proxy::serving(Some(&fixture.coordinator), &[section]).unwrap();
 
+    let unnamed_reads = unnamed_reads();
+    let mut reads = READS.to_vec();
+    reads.extend(unnamed_reads.iter().map(|script| (Servers::Postgres, REPRICE, script.as_str(), "10")));
+
     let mut failures = Failures::default();
     for (name, port) in [("checked", fixture.port(1)), ("passing", passing_proxy.port(kind))] {
-        for (_, change, script, expected) in READS.iter().filter(|(servers, ..)| servers.include(kind)) {
+        for (_, change, script, expected) in reads.iter().filter(|(servers, ..)| servers.include(kind)) {
             let description = format!("{name} writes: {script}");
             if selection::includes(&description) {
                 direct.must("DROP TABLE IF EXISTS copied").await;
                 let mut reader = Client::open(kind, port).await;
                 let value = Box::pin(last_value(&fixture, change, &mut reader, script)).await;
+                reader.must("ROLLBACK").await;
                 failures
                     .record(description, value.and_then(|value| same("the value", value.as_str(), expected)));
             }
