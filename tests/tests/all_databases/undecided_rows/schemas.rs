@@ -2,10 +2,11 @@
 
 use super::client::Client;
 use super::loads::fixture::{Fixture, is_retryable, roll_back};
+use super::same;
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::session::Session;
-use atone_tests::sql;
+use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;
 
 const CLERK: (&str, &str) = ("schema_clerk", "secret");
@@ -35,6 +36,44 @@ async fn a_write_through_a_view_does_not_wait_for_a_namesake_in_another_schema()
         let write = write.replace("south", "north");
         let answer = fixture.once_waiting(&mut writer, client.run(&write), roll_back).await.unwrap();
         assert_eq!(answer.unwrap().count, 1, "{view}");
+    }
+}
+
+#[tokio::test]
+async fn a_namesake_that_changes_during_a_read_does_not_make_it_wait_for_other_rows() {
+    let (fixture, mut direct) = Fixture::start(Kind::Pg15, &[]).await;
+    let mut blocker = Client::open(fixture.kind, fixture.database.port()).await;
+    let mut client = fixture.client(1).await;
+    // The read's first statement waits in the server, so the proxy has prepared the read's check before the namesake changes.
+    let first_statements = [
+        "UPDATE visit SET n = n + 1 WHERE id = 1",
+        "INSERT INTO visit VALUES (1, 0) ON CONFLICT (id) DO UPDATE SET n = 1",
+    ];
+    for (number, first) in first_statements.into_iter().enumerate() {
+        let tables = "CREATE TABLE stock_# (id int PRIMARY KEY, n int) | INSERT INTO stock_# VALUES (1, 5), (2, 6) \
+            | CREATE SCHEMA outlet_# | CREATE TABLE outlet_#.stock_# (id int PRIMARY KEY, n int) \
+            | DROP TABLE IF EXISTS visit | CREATE TABLE visit (id int PRIMARY KEY, n int) | INSERT INTO visit VALUES (1, 0)";
+        let numbered = |sql: &str| sql.replace('#', &number.to_string());
+        direct.run(&numbered(tables)).await.unwrap();
+        let mut writer = fixture.writer(&numbered("UPDATE stock_# SET n = 0 WHERE id = 1")).await;
+        let batch = numbered(&format!("{first}; SELECT n FROM stock_# WHERE id = 2"));
+        client.run(&batch).await.unwrap();
+
+        blocker.run("BEGIN | SELECT * FROM visit FOR UPDATE").await.unwrap();
+        let change_namesake = async {
+            wait::until("the batch waits in the server", async || {
+                same("waiters", direct.must("SELECT 1 FROM pg_locks WHERE NOT granted").await.len(), 1)
+            })
+            .await;
+            let other = fixture.writer(&numbered("INSERT INTO outlet_#.stock_# VALUES (2, 0)")).await;
+            blocker.must("ROLLBACK").await;
+            other
+        };
+        let (answer, mut other) =
+            tokio::join!(fixture.without_wait(&writer, client.run(&batch)), change_namesake);
+        assert_eq!(answer.unwrap().rows, [["6"]], "{batch}");
+        roll_back(&mut other).await.unwrap();
+        roll_back(&mut writer).await.unwrap();
     }
 }
 

@@ -30,8 +30,8 @@ use super::{before_images::answer_from_images, tables_read::is_plain_read, views
 use super::{
     read_committed::{Reads, earliest_snapshot, has_snapshot_per_statement, settings_query},
     read_scope::{
-        confirms_names, executed_with_all_reads, may_be_mistaken, may_read_tables, seems_quiet, table_names,
-        uses_of_query, was_quiet,
+        confirms_names, executed_with_all_reads, may_be_mistaken, may_have_read_namesake, may_read_tables,
+        seems_quiet, table_names, uses_of_query, was_quiet,
     },
     rows_read::RowsRead,
     tables_read::{TOUCHED, Touched},
@@ -574,6 +574,25 @@ impl CheckedRead {
             .map_err(|error| txn.retryable_lock_error(&error))?)
     }
 
+    /// Discards the rows that were looked up if a name may have meant another table, among those that the session
+    /// `may_have_accessed`.
+    fn discard_mistaken_uses(
+        &mut self,
+        link: &Link,
+        since: Moment,
+        may_have_accessed: impl Fn(&str) -> bool,
+    ) {
+        if self.are_names_confirmed {
+            return;
+        }
+        let statement = self.execution.as_ref().map(|execution| &execution.statement);
+        self.uses.take_if(|rows| {
+            statement.is_none_or(|statement| {
+                may_have_read_namesake(link, statement, rows, since, may_have_accessed)
+            })
+        });
+    }
+
     /// Checks the buffered reply. `has_ended`: its implicit transaction has ended.
     async fn check_reply(
         &mut self,
@@ -582,13 +601,11 @@ impl CheckedRead {
         held: &mut Held,
         has_ended: bool,
     ) -> Result<Checked, Stop> {
-        // Discard the rows that were looked up if a name may mean another table.
+        // Without the transaction's table locks, nothing shows which of several namesakes the read has used.
         let since = self.earliest_snapshot(txn);
-        let statement = self.execution.as_ref().map(|execution| &execution.statement);
-        let is_mistaken = |rows: &TableUses| {
-            statement.is_none_or(|statement| may_be_mistaken(link, statement, rows, since))
-        };
-        self.uses.take_if(|rows| !self.are_names_confirmed && is_mistaken(rows));
+        if has_ended {
+            self.discard_mistaken_uses(link, since, |_| true);
+        }
 
         // Once the transaction has ended, the session's locks no longer show which tables it has read, and its snapshot is gone.
         // If the check needs either, the read runs again in a transaction that stays open. That is not possible once the client
@@ -617,6 +634,9 @@ impl CheckedRead {
             .and_then(|[settings_rows, touched_rows]| settings_rows.first().zip(Touched::read(touched_rows)));
         let (settings, touched) = results
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
+        if !has_ended {
+            self.discard_mistaken_uses(link, since, |table| touched.may_include(table));
+        }
         let is_read_committed = txn.reads.isolation() == Isolation::ReadCommitted;
 
         // `fit` is an error if the session may not enter global transactions: it is on another database than the protected one,

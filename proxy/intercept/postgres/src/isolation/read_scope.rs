@@ -204,11 +204,23 @@ async fn uses_on_search_path(
 /// may have read that namesake: the proxy's cache of names follows only the client's statements, but a trigger or a view can
 /// change the `search_path` too.
 pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUses, since: Moment) -> bool {
+    may_have_read_namesake(link, statement, uses, since, |_| true)
+}
+
+/// Like [`may_be_mistaken`], if the session's table locks show which tables it `may_have_accessed`.
+pub(super) fn may_have_read_namesake(
+    link: &Link,
+    statement: &Statement,
+    uses: &TableUses,
+    since: Moment,
+    may_have_accessed: impl Fn(&str) -> bool,
+) -> bool {
     let reads = statement.plan.reads(backend_of(&link.resource));
 
     // A changed table does no harm if the check has looked at it, or if the statement cannot have meant it.
     let is_settled = |table: &str| {
         uses.restricted().any(|rows| rows.entry.name == table)
+            || !may_have_accessed(table)
             || is_only_in_other_schemas(&reads.found.searches, table)
     };
     link.resource.undecided.view().peek(|view| view.has_changed_namesake(since, &reads.names, is_settled))

@@ -103,6 +103,12 @@ impl Touched {
         Some(touched)
     }
 
+    /// Whether the session may have accessed the table with this name, as lock keys have it. A name outside ASCII may have arrived
+    /// in another encoding, so it always counts.
+    pub(crate) fn may_include(&self, table: &str) -> bool {
+        !table.is_ascii() || self.tables.iter().any(|accessed| accessed == table)
+    }
+
     /// The rows that the statement has read. Where its conditions cannot be used, or `statement` is `None`, all rows of all
     /// accessed tables count (`whole`). That may be too much, because the session's table locks also show the tables of earlier
     /// statements, and those that it writes.
