@@ -121,14 +121,14 @@ impl Touched {
         let whole = || TableUses::whole(&Reach::only(self.tables.iter().cloned().collect()));
         let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
 
-        // The conditions describe all that it reads only if it calls no function that may read further tables, whether by name or
-        // through an operator or a cast (`reads_unnamed`).
+        // The conditions describe all that it reads only if it calls no function that may read further rows. `has_later_snapshots`
+        // also shows the functions that it reaches without the syntax of a call: by an operator, by a cast, or as in `bill.total`.
         let is_plain_read = is_plain_read(link, statement).await;
         let reads_only_named_tables = match statement.class() {
             Class::Write(_) | Class::Locking(Some(_)) => !statement.calls(),
             _ => is_plain_read,
         };
-        if !reads_only_named_tables || link.effects_of(statement).reached.reads_unnamed {
+        if !reads_only_named_tables || statement.plan.reads(backend_of(&link.resource)).has_later_snapshots {
             return whole();
         }
         let Some(conditions) = statement.plan.conditions() else { return whole() };

@@ -25,7 +25,7 @@ const MYSQL_ROUTINES: [&str; 3] = [
     "CREATE PROCEDURE get_price(OUT result INT) SELECT price INTO result FROM product WHERE id = 1",
     "CREATE TRIGGER fill BEFORE INSERT ON quote FOR EACH ROW SET NEW.price = (SELECT price FROM product WHERE id = NEW.id)",
 ];
-const POSTGRES_ROUTINES: [&str; 8] = [
+const POSTGRES_ROUTINES: [&str; 9] = [
     "CREATE FUNCTION price_of(wanted INT) RETURNS INT STABLE LANGUAGE sql AS 'SELECT price FROM product WHERE id = wanted'",
     "CREATE PROCEDURE get_price(INOUT result INT) LANGUAGE sql AS 'SELECT price FROM product WHERE id = 1'",
     "CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS \
@@ -35,6 +35,8 @@ const POSTGRES_ROUTINES: [&str; 8] = [
     "CREATE TYPE priced AS (price INT)",
     "CREATE FUNCTION to_priced(wanted INT) RETURNS priced STABLE LANGUAGE sql AS 'SELECT price FROM product WHERE id = wanted'",
     "CREATE CAST (INT AS priced) WITH FUNCTION to_priced",
+    "CREATE FUNCTION first_price(anyelement) RETURNS INT STABLE LANGUAGE plpgsql AS \
+     'DECLARE result INT; BEGIN EXECUTE ''SELECT price FROM product WHERE id = '' || 1 INTO result; RETURN result; END'",
 ];
 
 const REPRICE: &str = "UPDATE product SET price = 77 WHERE id = 1";
@@ -70,18 +72,18 @@ const READS: &[(Servers, &str, &str, &str)] = &[
     ),
 ];
 
-/// PostgreSQL: values that read the first product's price without naming a function.
-const UNNAMED_READS: [&str; 2] = ["### 1", "(1::priced).price"];
+/// PostgreSQL: values that read the first product's price without the syntax of a call. `r` is a row of the query.
+const UNNAMED_READS: [&str; 3] = ["### 1", "(1::priced).price", "r.first_price"];
 /// Scripts that return such a value, which takes the place of `@`.
 const USES_OF_VALUE: [&str; 5] = [
-    "SELECT @",
-    "SELECT @ FROM job",
-    "SELECT @ FROM product WHERE id = 2",
-    "SELECT @ FROM job FOR UPDATE",
-    "CREATE TABLE copied (price INT) | INSERT INTO copied SELECT @ FROM job | SELECT price FROM copied",
+    "SELECT @ FROM (VALUES (1)) r",
+    "SELECT @ FROM job r",
+    "SELECT @ FROM product r WHERE id = 2",
+    "SELECT @ FROM job r FOR UPDATE",
+    "CREATE TABLE copied (price INT) | INSERT INTO copied SELECT @ FROM job r | SELECT price FROM copied",
 ];
 
-/// The reads with an operator or a cast, in autocommit and in a transaction block.
+/// Each value in each script, in autocommit and in a transaction block.
 fn unnamed_reads() -> Vec<String> {
     let mut scripts = Vec::new();
     for value in UNNAMED_READS {
