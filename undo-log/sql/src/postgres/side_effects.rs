@@ -27,6 +27,8 @@ use std::{
 const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
 /// Operators that the server also uses implicitly: for IN, BETWEEN, LIKE, ORDER BY and joins.
 const IMPLIED: &str = "= <> < > <= >= ~ !~ ~~ !~~ ~~* !~~*";
+/// What the catalog has in place of an aggregate's body.
+const AGGREGATE_BODY: &str = "aggregate_dummy";
 
 /// A user-defined object.
 #[derive(Debug, Clone)]
@@ -45,6 +47,15 @@ impl Object {
     /// The text of a routine.
     fn body(&self) -> Option<&str> {
         if let Role::Routine { body, .. } = &self.role { Some(body) } else { None }
+    }
+
+    /// Whether it runs functions although it has no text that calls them, as an operator or an aggregate does.
+    fn calls_without_text(&self) -> bool {
+        match &self.role {
+            Role::Operator | Role::Cast { .. } | Role::Domain => true,
+            Role::Routine { body, .. } => body == AGGREGATE_BODY,
+            Role::Relation { .. } => false,
+        }
     }
 
     /// Whether it is a routine that may read a table.
@@ -106,7 +117,7 @@ pub struct Reached {
     pub leads_to_write: bool,
     /// It is a SELECT that calls user functions, and all functions of those names only compute a value from their arguments.
     pub only_computes: bool,
-    /// It reaches an operator, a cast or a domain whose function may read a table that the statement does not name.
+    /// It reaches an operator, cast, domain or aggregate whose function may read a table that the statement does not name.
     pub reads_unnamed: bool,
     /// It reaches a routine with SKIP LOCKED. Such a read is a *claim*, by which a worker takes a job.
     pub leads_to_claim: bool,
@@ -131,7 +142,7 @@ pub struct SideEffects {
     locking: Routes,
     /// The subset that locks rows without writing them.
     only_locking: Routes,
-    /// The operators, casts and domains whose functions may read a table.
+    /// The operators, casts, domains and aggregates whose functions may read a table.
     reading: Routes,
     /// Routines with SKIP LOCKED.
     claiming: Routes,
@@ -192,12 +203,6 @@ impl SideEffects {
             .filter_map(|claimer| claimer.body())
             .flat_map(|body| skipped_tables(body, standard_strings));
 
-        // Find the operators, casts and domains whose functions may read a table.
-        let readers = objects.iter().filter(|object| object.may_read_tables());
-        let mut unnamed_readers = index.with_users(readers.collect(), Use::Call);
-        unnamed_readers
-            .retain(|object| matches!(object.role, Role::Operator | Role::Cast { .. } | Role::Domain));
-
         // Find the routines that change what names mean, and those with DDL.
         let renamers = objects.iter().filter(|object| object.body().is_some_and(may_choose_names));
         let mut with_ddl = Vec::new();
@@ -218,7 +223,7 @@ impl SideEffects {
             all_writing,
             claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
             claiming: index.routes_to(claimers),
-            reading: index.routes_to(unnamed_readers),
+            reading: index.routes_to_unnamed_readers(objects),
             locking: index.routes_to_lockers(Locks::ToWrite),
             only_locking: index.routes_to_lockers(Locks::ToRead),
         }
@@ -453,6 +458,28 @@ impl<'o> Index<'o> {
     fn routes_to_lockers(&self, lowest_grade: Locks) -> Routes {
         let lockers = self.lockers.iter().filter(|(grade, _)| *grade >= lowest_grade);
         self.routes_to(lockers.map(|(_, object)| *object).collect())
+    }
+
+    /// The routes to the objects that may read a table through a function which no text calls by name, and to those that use them.
+    fn routes_to_unnamed_readers(&self, objects: &'o [Object]) -> Routes {
+        let readers = objects.iter().filter(|object| object.may_read_tables());
+        let mut found = self.with_users(readers.collect(), Use::Call);
+        found.retain(|object| object.calls_without_text());
+
+        // The index cannot tell which bodies use a cast, because a cast has no name. So each body is searched like a statement,
+        // until a round finds no further routine.
+        loop {
+            found = self.with_users(found, Use::Call);
+            let routes = Routes::to(found.clone());
+            let known = HashSet::<u32>::from_iter(found.iter().map(|object| object.oid));
+            let takes_route =
+                |body: &str| routes.within(&Text { sql: body.as_bytes(), names: OnceCell::new() });
+            let others = objects.iter().filter(|object| !known.contains(&object.oid));
+            found.extend(others.filter(|object| object.body().is_some_and(takes_route)));
+            if found.len() == known.len() {
+                return routes;
+            }
+        }
     }
 
     /// The routes to these objects, and to those that use them.

@@ -25,7 +25,7 @@ const MYSQL_ROUTINES: [&str; 3] = [
     "CREATE PROCEDURE get_price(OUT result INT) SELECT price INTO result FROM product WHERE id = 1",
     "CREATE TRIGGER fill BEFORE INSERT ON quote FOR EACH ROW SET NEW.price = (SELECT price FROM product WHERE id = NEW.id)",
 ];
-const POSTGRES_ROUTINES: [&str; 9] = [
+const POSTGRES_ROUTINES: [&str; 13] = [
     "CREATE FUNCTION price_of(wanted INT) RETURNS INT STABLE LANGUAGE sql AS 'SELECT price FROM product WHERE id = wanted'",
     "CREATE PROCEDURE get_price(INOUT result INT) LANGUAGE sql AS 'SELECT price FROM product WHERE id = 1'",
     "CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS \
@@ -37,6 +37,10 @@ const POSTGRES_ROUTINES: [&str; 9] = [
     "CREATE CAST (INT AS priced) WITH FUNCTION to_priced",
     "CREATE FUNCTION first_price(anyelement) RETURNS INT STABLE LANGUAGE plpgsql AS \
      'DECLARE result INT; BEGIN EXECUTE ''SELECT price FROM product WHERE id = '' || 1 INTO result; RETURN result; END'",
+    "CREATE FUNCTION by_operator() RETURNS INT STABLE LANGUAGE plpgsql AS 'BEGIN RETURN ### 1; END'",
+    "CREATE FUNCTION by_cast() RETURNS INT STABLE LANGUAGE sql AS 'SELECT (1::priced).price'",
+    "CREATE FUNCTION add_price(total INT, wanted INT) RETURNS INT STABLE LANGUAGE sql AS 'SELECT total + price_of(wanted)'",
+    "CREATE AGGREGATE total_price(INT) (SFUNC = add_price, STYPE = INT, INITCOND = 0)",
 ];
 
 const REPRICE: &str = "UPDATE product SET price = 77 WHERE id = 1";
@@ -72,8 +76,9 @@ const READS: &[(Servers, &str, &str, &str)] = &[
     ),
 ];
 
-/// PostgreSQL: values that read the first product's price without the syntax of a call. `r` is a row of the query.
-const UNNAMED_READS: [&str; 3] = ["### 1", "(1::priced).price", "r.first_price"];
+/// PostgreSQL: values that read the first product's price through a function that no text calls by name. `r` is a row of the query.
+const UNNAMED_READS: [&str; 6] =
+    ["### 1", "(1::priced).price", "r.first_price", "by_operator()", "by_cast()", "(SELECT total_price(1))"];
 /// Scripts that return such a value, which takes the place of `@`.
 const USES_OF_VALUE: [&str; 5] = [
     "SELECT @ FROM (VALUES (1)) r",
@@ -83,11 +88,12 @@ const USES_OF_VALUE: [&str; 5] = [
     "CREATE TABLE copied (price INT) | INSERT INTO copied SELECT @ FROM job r | SELECT price FROM copied",
 ];
 
-/// Each value in each script, in autocommit and in a transaction block.
+/// Each value in the scripts of this run, in autocommit and in a transaction block.
 fn unnamed_reads() -> Vec<String> {
     let mut scripts = Vec::new();
-    for value in UNNAMED_READS {
-        for script in USES_OF_VALUE.map(|script| script.replace('@', value)) {
+    for (number, value) in UNNAMED_READS.into_iter().enumerate() {
+        for script in selection::variants(number, &USES_OF_VALUE) {
+            let script = script.replace('@', value);
             scripts.push(format!("BEGIN | {script}"));
             scripts.push(script);
         }

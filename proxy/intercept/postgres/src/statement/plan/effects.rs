@@ -174,8 +174,8 @@ impl Plan {
             };
             let mut reads = catalog.stored_code.reads(&self.own_code(), &note, None);
 
-            // The text of an `EXECUTE` or `FETCH` does not show what it reads. Nor does one that uses an operator, a cast or a
-            // domain whose function may read a table (`reads_unnamed`).
+            // The text of an `EXECUTE` or `FETCH` does not show what it reads. Nor does one that uses an operator, cast, domain or
+            // aggregate whose function may read a table (`reads_unnamed`).
             let reads_unnamed =
                 effects.reached.reads_unnamed || self.traits.runs_prepared || self.starts_with(&["FETCH"]);
             if reads_unnamed {
