@@ -74,4 +74,5 @@ mod unknown_commands;
 mod unknown_keys;
 mod unusual_writes;
 mod upserts;
+mod virtual_columns;
 mod xa_replies;

@@ -45,6 +45,8 @@ pub(crate) enum Role {
     Stored(String),
     /// It keeps the result in an index.
     Indexed,
+    /// It keeps no result, but computes a virtual column when it writes a row, and fails the write if that fails.
+    Virtual,
     /// It rejects a row for which the result is false.
     Check,
     /// A trigger writes the result to a copy or a sum in another table (`super::triggers::copies`).

@@ -41,8 +41,8 @@ const NO_OFFSET: &str = "it has expressions that depend on the time zone, a TIME
 const PURGED_IN_OTHER_ZONE: &str = "it has an index on a virtual column that depends on the time zone, and the session's zone is not \
     that of the server's operating system. MariaDB can corrupt such an index when a row comes back after its deletion. Make the column \
     STORED, write the table in the system's zone, or set mode = \"auto\"";
-const OTHER_INDEX_VALUE: &str = "an index on an expression has another value under the session's settings, such as its sql_mode, than it \
-    would have in the undo. Make the indexed column independent of those settings, or set mode = \"auto\"";
+const OTHER_INDEX_VALUE: &str = "an index on an expression or a virtual column has another value under the session's settings, such as its \
+    sql_mode, than it would have in the undo. Make the expression independent of those settings, or set mode = \"auto\"";
 
 /// Half a year in seconds, which leads from winter to summer.
 const HALF_A_YEAR: i64 = 182 * 86_400;
@@ -273,13 +273,13 @@ async fn evaluate(conn: &mut Conn, entry: &Entry, rows: &[&Row]) -> Result<Vec<E
         let read = table.columns.iter().filter(|column| columns.contains(&column.name));
         inputs.extend(read.map(|column| column.kind.expression(&column.name)));
 
-        // A stored column must equal its expression, and a CHECK must not be false. An index or a copy has no stored result to
+        // A stored column must equal its expression, and a CHECK must not be false. The other roles have no stored result to
         // compare. The result of a stored column is the column itself, whose quoted name is `name`.
         let (result, fails) = match role {
             Role::Stored(column_type) => {
                 (name, format!("NOT ({})", is_stored_result(name, column_type, sql)))
             }
-            Role::Indexed | Role::Copied => (sql, "FALSE".to_owned()),
+            Role::Indexed | Role::Virtual | Role::Copied => (sql, "FALSE".to_owned()),
             Role::Check => (sql, format!("{sql} IS FALSE")),
         };
         results.push(result.clone());

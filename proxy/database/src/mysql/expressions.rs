@@ -249,9 +249,14 @@ impl<'a> Expressions<'a> {
                 // the stored value with the expression's result.
                 Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
             }
-            // Without an index, the server keeps no result of a virtual column.
+            // Without an index, the server keeps no result of a virtual column, so only an error matters. The undo's mode turns
+            // most errors into warnings. But a negative difference of unsigned numbers fails, unless the mode has
+            // `NO_UNSIGNED_SUBTRACTION` as the writer's may.
             Place::VirtualColumn if !self.indexed.contains(&expression.name.to_lowercase()) => {
-                return None;
+                if !expression.tokens.iter().any(|token| token.is_punct(self.created.as_bytes(), b'-')) {
+                    return None;
+                }
+                Role::Virtual
             }
             Place::VirtualColumn | Place::Index => Role::Indexed,
             // On MariaDB the undo switches CHECKs off.
@@ -267,7 +272,9 @@ impl<'a> Expressions<'a> {
             matches!(column.kind, ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Json)
         });
         let may_parse_time = reads_text && self.has_word(&expanded, TIMES);
-        let converts = if self.has_word(&expanded, CONVERSIONS) || may_parse_time {
+        let converts = if role == Role::Virtual {
+            Converts::Nothing
+        } else if self.has_word(&expanded, CONVERSIONS) || may_parse_time {
             Converts::AnyTime
         } else if inputs.iter().any(|column| column.kind == ColumnKind::Timestamp) {
             Converts::TimestampColumns

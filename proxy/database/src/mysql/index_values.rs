@@ -11,7 +11,10 @@
 //! FROM (SELECT v.*, CAST(DATE(paid) AS date) AS day FROM (SELECT 0 AS `atone row`, … AS paid UNION ALL SELECT 1, …) v) v
 //! ```
 
-use crate::{Entry, catalog::expressions::Role};
+use crate::{
+    Entry,
+    catalog::expressions::{Role, ZonedExpression},
+};
 use atone_sql::{
     mysql::sql::identifier,
     table::{Column, ColumnKind, Row},
@@ -27,10 +30,12 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     let table = entry.table.as_ref().ok()?;
     let mysql = entry.as_mysql();
 
-    // `zoned` lists the table's expressions whose results may depend on the session, such as on its time zone. Only those in an
-    // index are compared. `(NULL)` stands for one that no query can evaluate, that of a multi-valued index. It is left out.
-    let indexed =
-        Vec::from_iter(mysql.zoned.iter().filter(|one| one.role == Role::Indexed && one.sql != "(NULL)"));
+    // `zoned` lists the table's expressions whose results may depend on the session, such as on its time zone. Those in an index
+    // are compared, and the virtual columns that could fail in the undo. `(NULL)` stands for an expression that no query can
+    // evaluate, that of a multi-valued index. It is left out.
+    let is_compared =
+        |one: &&ZonedExpression| matches!(one.role, Role::Indexed | Role::Virtual) && one.sql != "(NULL)";
+    let indexed = Vec::from_iter(mysql.zoned.iter().filter(is_compared));
     if indexed.is_empty() {
         return Some(Vec::new());
     }
@@ -49,9 +54,12 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     for (name, expression) in mysql.generated.iter().rev() {
         if needed.contains(&identifier(name)) {
             needed += expression;
-            let cast_type = cast_type(entry.column_limits(&name.to_lowercase())?.full_type());
+            let full_type = entry.column_limits(&name.to_lowercase())?.full_type();
+            let cast_type = cast_type(full_type);
             let value = if cast_type == "char" {
                 expression.clone()
+            } else if is_unsigned_integer(full_type) {
+                format!("CAST(CAST({expression} AS {cast_type}) AS UNSIGNED)")
             } else {
                 format!("CAST({expression} AS {cast_type})")
             };
@@ -102,7 +110,7 @@ fn typed_literal(entry: &Entry, column: &Column, value: Option<&[u8]>) -> Option
         ColumnKind::Temporal | ColumnKind::Timestamp => {
             format!("CAST({literal} AS {})", cast_type(full_type))
         }
-        ColumnKind::Number if full_type.contains("int") && full_type.contains("unsigned") => {
+        ColumnKind::Number | ColumnKind::Ordinal if is_unsigned_integer(full_type) => {
             format!("CAST({literal} AS UNSIGNED)")
         }
         ColumnKind::Text(_) => collated()?,
@@ -116,6 +124,13 @@ fn typed_literal(entry: &Entry, column: &Column, value: Option<&[u8]>) -> Option
         }
         _ => literal,
     })
+}
+
+/// Whether arithmetic takes a column of this type for an unsigned integer.
+fn is_unsigned_integer(full_type: &str) -> bool {
+    (full_type.contains("int") && full_type.contains("unsigned"))
+        || full_type.starts_with("year")
+        || full_type.starts_with("bit")
 }
 
 /// The CAST type that converts a value as a column of this type does. It is `char` for any type that is not listed. Integers
