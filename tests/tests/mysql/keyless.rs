@@ -197,3 +197,39 @@ async fn another_sessions_row_is_not_taken_for_a_row_that_was_cut() {
         }
     }
 }
+
+/// MySQL converts such a parameter to its column's character set, and replaces or drops the bytes that are no text. It rejects their literal.
+#[tokio::test]
+async fn a_parameter_that_is_no_text_is_stored_as_directly_or_refused() {
+    const CHARSETS: [&str; 3] = ["utf8mb3", "latin1", "utf8mb4"];
+    let tables =
+        CHARSETS.map(|charset| format!("CREATE TABLE in_{charset} (word VARCHAR(9) CHARSET {charset});\n"));
+    let schema = schema("keyless_no_text", &tables.concat()).await;
+    for kind in Kind::mysql_servers() {
+        let (mut direct, mut app) = (schema.direct(kind).await, schema.app(kind).await);
+        for sql_mode in ["STRICT_ALL_TABLES", ""] {
+            for conn in [&mut direct, &mut app] {
+                conn.query_drop(format!("SET sql_mode = '{sql_mode}'")).await.unwrap();
+            }
+            for (charset, bytes) in
+                CHARSETS.into_iter().flat_map(|charset| [(charset, &b"\xc9"[..]), (charset, b"caf\xe9s")])
+            {
+                let case = format!("{kind:?}, {charset}, '{sql_mode}': {}", bytes.escape_ascii());
+                let insert = format!("INSERT INTO in_{charset} VALUES (?)");
+                let read = format!("SELECT GROUP_CONCAT(HEX(word)) FROM in_{charset}");
+                direct.query_drop("BEGIN").await.unwrap();
+                let direct_code = sql::errno(&direct.exec_drop(&insert, (bytes,)).await);
+                let direct_rows = sql::one(&mut direct, &read).await.unwrap();
+                direct.query_drop("ROLLBACK").await.unwrap();
+
+                sql::begin(&mut app).await.unwrap();
+                let code = sql::errno(&app.exec_drop(&insert, (bytes,)).await);
+                let rows = sql::one(&mut direct, &read).await.unwrap();
+                let expected = if code == 1235 { (1235, None) } else { (direct_code, direct_rows) };
+                assert_eq!((code, rows), expected, "{case}");
+                assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{case}");
+                assert_eq!(sql::one(&mut direct, &read).await.unwrap(), None, "{case}");
+            }
+        }
+    }
+}

@@ -12,7 +12,7 @@
 //! | column | value |
 //! |---|---|
 //! | integer, `DECIMAL` | A number, also in a string. Not a double such as `2.5e0` halfway between two values of an integer column. |
-//! | `CHAR`, `VARCHAR`, `TEXT` | A string without trailing white space, or a number without an exponent. |
+//! | `CHAR`, `VARCHAR`, `TEXT` | A string without trailing white space, or a number without an exponent. A binary string only if it is ASCII. |
 //! | binary string | A string or a hexadecimal literal. |
 //! | date, time | A valid value in ISO form, with up to six fractional digits and no zone. |
 //! | `ENUM`, `BIT`, `UUID` | An exact label, an integer or bit literal, and a UUID in lower case with hyphens. |
@@ -107,6 +107,12 @@ pub fn literal_proves(table: &Table, column: usize, sql: &str, mode: SqlMode) ->
     let storage = table.storage(column);
     let kind = &table.columns[column].kind;
     match (kind, Form::of(sql, mode)) {
+        // Such a literal may stand for a parameter, which the server converts to the column's character set.
+        (ColumnKind::Char(_) | ColumnKind::Text(_), Form::String(content))
+            if sql.starts_with("_binary") && !content.is_ascii() =>
+        {
+            false
+        }
         (_, Form::Null)
         | (ColumnKind::Number, Form::Integer | Form::Decimal)
         | (ColumnKind::Char(_) | ColumnKind::Text(_), Form::Integer | Form::Decimal | Form::String(_))
