@@ -8,6 +8,7 @@ use super::{Checked, Failures, same};
 use atone_tests::servers::database::APP;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::Session;
+use atone_tests::tier;
 
 /// In a definition, `#` stands for the tenant's schema.
 const TABLES: &str = "CREATE TABLE #.stock (id INT PRIMARY KEY, n INT) | INSERT INTO #.stock VALUES (1, 5) \
@@ -109,9 +110,9 @@ pub(super) async fn a_new_tenant_is_checked_at_once(kind: Kind) {
     let (fixture, mut direct) = Fixture::on(Database::lease(kind).unwrap(), &[], IMPATIENT_READS).await;
     let mut failures = Failures::default();
     let mut numbers = 1..;
-    for route in &ROUTES {
+    for (position, route) in ROUTES.iter().enumerate() {
         let object = if kind.is_postgres() { route.postgres } else { route.mysql };
-        for prepared in [false, true] {
+        for prepared in tier::pick(vec![position % 2 == 1], vec![false, true]) {
             // Each case makes the statement known to the proxy for the next one, so the first choice comes again at the end.
             for choice in Choice::all(kind).into_iter().chain([Choice::AtLogin]) {
                 let schema = format!("shop_{}", numbers.next().unwrap());
