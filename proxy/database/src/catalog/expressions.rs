@@ -46,7 +46,13 @@ pub(crate) enum Role {
     /// It keeps the result in an index.
     Indexed,
     /// It keeps no result, but computes a virtual column when it writes a row, and fails the write if that fails.
-    Virtual,
+    Virtual {
+        /// Whether the column accepts NULL.
+        is_nullable: bool,
+        /// Whether the expression has a minus sign. A negative difference of unsigned numbers fails in the undo, although a writer
+        /// with `NO_UNSIGNED_SUBTRACTION` may have stored the row.
+        subtracts: bool,
+    },
     /// It rejects a row for which the result is false.
     Check,
     /// A trigger writes the result to a copy or a sum in another table (`super::triggers::copies`).

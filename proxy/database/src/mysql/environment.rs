@@ -16,7 +16,7 @@
 //! Two further checks can refuse the write. Each indexed value must be the same in the undo's session as in the writer's, which may have
 //! another `sql_mode`. And on MariaDB, it must be the same in the zone of the server's purge threads.
 
-use super::index_values::{cast_type, digest};
+use super::index_values::{can_be_computed, cast_type, digest};
 use super::{MySql, time_zone, tx::Tx};
 use crate::{
     BackendError, Entry,
@@ -149,17 +149,30 @@ async fn find_environment(
             }
         }
         for Evaluated { inputs, results, failed } in evaluate(conn, entry, old).await? {
-            if let Some(ZonedExpression { name, .. }) = failed.and_then(|at| entry.as_mysql().zoned.get(at)) {
-                let why = format!(
-                    "its {name} would have another result for an old row in the undo, which has the time zone {writer_zone} and none of \
-                     the session's other settings. Write the table in one time zone, with expressions that sql_mode does not change, or set mode = \"auto\""
-                );
-                return Ok(Err((entry.name.clone(), why)));
+            if let Some(expression) = failed.and_then(|at| entry.as_mysql().zoned.get(at)) {
+                return Ok(Err((entry.name.clone(), why_old_row_does_not_fit(expression, writer_zone))));
             }
             environment.computed.insert(inputs, results);
         }
     }
     Ok(Ok(environment))
+}
+
+/// The reason for refusing a write whose old row does not fit this expression in the undo.
+fn why_old_row_does_not_fit(
+    ZonedExpression { name, role, .. }: &ZonedExpression,
+    writer_zone: &str,
+) -> String {
+    if matches!(role, Role::Virtual { .. }) {
+        return format!(
+            "its virtual column {name} is declared NOT NULL, but is NULL for an old row, so the server would not take that row back. \
+             Repair the row outside a global transaction, or set mode = \"auto\""
+        );
+    }
+    format!(
+        "its {name} would have another result for an old row in the undo, which has the time zone {writer_zone} and none of \
+         the session's other settings. Write the table in one time zone, with expressions that sql_mode does not change, or set mode = \"auto\""
+    )
 }
 
 /// Whether the session's zone gives a table's indexed virtual columns the values that MariaDB's purge threads compute for them.
@@ -268,22 +281,28 @@ async fn evaluate(conn: &mut Conn, entry: &Entry, rows: &[&Row]) -> Result<Vec<E
     for (at, ZonedExpression { name, role, sql, inputs: columns, .. }) in
         entry.as_mysql().zoned.iter().enumerate()
     {
+        // A stored column must equal its expression, and a CHECK must not be false. The result of a stored column is the column
+        // itself, whose quoted name is `name`. The server keeps no result of a virtual column, which may even read the clock.
+        let (result, fails) = match role {
+            Role::Stored(column_type) => {
+                (Some(name), format!("NOT ({})", is_stored_result(name, column_type, sql)))
+            }
+            Role::Indexed | Role::Copied => (Some(sql), "FALSE".to_owned()),
+            Role::Check => (Some(sql), format!("{sql} IS FALSE")),
+            Role::Virtual { is_nullable, .. } => {
+                // MariaDB hides an error when it reads the column, and only the column converts the result to its type.
+                let is_computed = format!("{} AND {}", can_be_computed(sql), can_be_computed(name));
+                (None, format!("NOT ({is_computed}) OR (NOT {is_nullable} AND {sql} IS NULL)"))
+            }
+        };
+        failures += &format!(" WHEN {fails} THEN {at}");
+        let Some(result) = result else { continue };
+        results.push(result.clone());
+
         // The definition is an input too, so that results from before an ALTER TABLE are not compared.
         inputs.push(hex(format!("{} {sql}", entry.name).as_bytes()));
         let read = table.columns.iter().filter(|column| columns.contains(&column.name));
         inputs.extend(read.map(|column| column.kind.expression(&column.name)));
-
-        // A stored column must equal its expression, and a CHECK must not be false. The other roles have no stored result to
-        // compare. The result of a stored column is the column itself, whose quoted name is `name`.
-        let (result, fails) = match role {
-            Role::Stored(column_type) => {
-                (name, format!("NOT ({})", is_stored_result(name, column_type, sql)))
-            }
-            Role::Indexed | Role::Virtual | Role::Copied => (sql, "FALSE".to_owned()),
-            Role::Check => (sql, format!("{sql} IS FALSE")),
-        };
-        results.push(result.clone());
-        failures += &format!(" WHEN {fails} THEN {at}");
     }
 
     // In an index that covers a generated column, the server would find the stored result in place of the expression.

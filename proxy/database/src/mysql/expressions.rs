@@ -8,7 +8,7 @@
 //!
 //! The result is a `ZonedExpression` for each zoned one. Its `Role` says what the server does with the value: it stores, indexes
 //! or checks it. `Converts` says which times it converts with the session's zone: none, those of its TIMESTAMP columns, or any,
-//! including times that the row images do not show.
+//! including times that the row images do not show. A virtual column that may fail in the undo is listed in the same way.
 //!
 //! A *stored column* is one that is not generated, so that the row images have it. `Place::StoredColumn` is something else: a
 //! generated column that is declared STORED.
@@ -32,6 +32,13 @@ const LOGIC: &str = "AND OR XOR NOT IS NULL IN BETWEEN LIKE TRUE FALSE CASE WHEN
 const PURE: &str = "IF IFNULL COALESCE NULLIF GREATEST LEAST ABS CONCAT CONCAT_WS LOWER UPPER LCASE UCASE TRIM LEFT RIGHT SUBSTR \
     LENGTH OCTET_LENGTH CHAR_LENGTH JSON_VALID JSON_EXTRACT JSON_UNQUOTE GENERATED ALWAYS AS CHARACTER UNSIGNED \
     TINYINT SMALLINT MEDIUMINT INT BIGINT DECIMAL VARCHAR TEXT";
+
+/// Further functions and types that raise no error under the undo's `sql_mode`, at most a warning. Nor do those of the lists above,
+/// except for `FAILING`.
+const NEVER_FAILING: &str =
+    "MOD MD5 DATE_FORMAT CAST CHARSET SIGNED CHAR TINYTEXT MEDIUMTEXT LONGTEXT DOUBLE FLOAT";
+/// The function of `PURE` that can overflow.
+const FAILING: &str = "ABS";
 
 /// The expressions of one table.
 pub(super) struct Expressions<'a> {
@@ -57,7 +64,7 @@ struct Expression {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     StoredColumn,
-    VirtualColumn,
+    VirtualColumn { is_nullable: bool },
     Index,
     Check,
     UnenforcedCheck,
@@ -118,7 +125,9 @@ impl<'a> Expressions<'a> {
             let before = &line_tokens[at - 1];
             let place = if before.is_word(sql, "AS") {
                 Some(if self.has_word(&line_tokens[end..], "VIRTUAL") {
-                    Place::VirtualColumn
+                    // `NOT NULL` directly follows `VIRTUAL`.
+                    let is_not_null = line_tokens.get(end + 1).is_some_and(|next| next.is_word(sql, "NOT"));
+                    Place::VirtualColumn { is_nullable: !is_not_null }
                 } else {
                     Place::StoredColumn
                 })
@@ -236,9 +245,68 @@ impl<'a> Expressions<'a> {
         })
     }
 
-    /// The expressions whose results in an undo matter, and may depend on the session.
+    /// The expressions whose results in an undo matter and may depend on the session, and those that may fail there.
     pub(super) fn zoned(&self, mariadb: bool) -> Vec<ZonedExpression> {
-        self.all.iter().filter_map(|expression| self.as_zoned(expression, mariadb)).collect()
+        let zoned = self.all.iter().filter_map(|expression| self.as_zoned(expression, mariadb));
+        zoned.chain(self.all.iter().filter_map(|expression| self.as_fallible(expression, mariadb))).collect()
+    }
+
+    /// Describes a virtual column that the server may fail to compute in an undo. `None` for any other expression.
+    ///
+    /// ALTER TABLE adds a virtual column without computing it for the existing rows. So a row can exist that no statement could
+    /// write back, such as one whose `n * 2` overflows. Only an index makes the server compute all values.
+    fn as_fallible(&self, expression: &Expression, mariadb: bool) -> Option<ZonedExpression> {
+        let Place::VirtualColumn { is_nullable } = expression.place else { return None };
+        let expanded = self.expanded(expression);
+        let inputs = self.inputs(&expanded);
+        if self.is_indexed(expression) || (is_nullable && self.never_fails(&expanded, &inputs, mariadb)) {
+            return None;
+        }
+        let subtracts = expression.tokens.iter().any(|token| token.is_punct(self.created.as_bytes(), b'-'));
+        Some(ZonedExpression {
+            name: expression.name.clone(),
+            role: Role::Virtual { is_nullable, subtracts },
+            sql: self.text(&expression.tokens).to_owned(),
+            inputs: inputs.into_iter().map(|column| column.name.clone()).collect(),
+            converts: Converts::Nothing,
+        })
+    }
+
+    fn is_indexed(&self, column: &Expression) -> bool {
+        self.indexed.contains(&column.name.to_lowercase())
+    }
+
+    /// Whether an expression certainly raises no error in an undo, whatever values its `inputs` have. Arithmetic can overflow.
+    fn never_fails(&self, tokens: &[Token], inputs: &[&Column], mariadb: bool) -> bool {
+        // Types that hold bytes are left out, because bytes may be invalid in the character set to which they are converted.
+        use ColumnKind::{Char, Float, Json, Number, Temporal, Text, Timestamp};
+        let is_listed = |column: &&Column| {
+            matches!(column.kind, Number | Float | Char(_) | Text(_) | Json | Temporal | Timestamp)
+        };
+        inputs.iter().all(is_listed)
+            && self.has_only(tokens, &[LOGIC, PURE, TIMES, CONVERSIONS, NEVER_FAILING], b"(),<=>!%")
+            && !self.has_word(tokens, FAILING)
+            && (mariadb || self.reads_only_valid_json(tokens))
+    }
+
+    /// Whether JSON is read only as in `j->'$.a'` and `j->>'$.a'`, from a JSON column and with a constant path. MySQL raises an
+    /// error for any other text that is not valid, where MariaDB gives NULL.
+    fn reads_only_valid_json(&self, tokens: &[Token]) -> bool {
+        let sql = self.created.as_bytes();
+        tokens.iter().enumerate().all(|(at, token)| {
+            let call = &tokens[at + 1..];
+            if token.is_word(sql, "JSON_UNQUOTE") {
+                call.get(1).is_some_and(|first| first.is_word(sql, "JSON_EXTRACT"))
+            } else if token.is_word(sql, "JSON_EXTRACT") {
+                let Some((document, paths)) = call[..self.group_length(call)].split_at_checked(2) else {
+                    return false;
+                };
+                matches!(self.inputs(document)[..], [column] if column.kind == ColumnKind::Json)
+                    && self.names(paths).is_empty()
+            } else {
+                true
+            }
+        })
     }
 
     /// Describes one expression. `None` if it is pure, or if its result does not matter in an undo.
@@ -249,16 +317,9 @@ impl<'a> Expressions<'a> {
                 // the stored value with the expression's result.
                 Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
             }
-            // Without an index, the server keeps no result of a virtual column, so only an error matters. The undo's mode turns
-            // most errors into warnings. But a negative difference of unsigned numbers fails, unless the mode has
-            // `NO_UNSIGNED_SUBTRACTION` as the writer's may.
-            Place::VirtualColumn if !self.indexed.contains(&expression.name.to_lowercase()) => {
-                if !expression.tokens.iter().any(|token| token.is_punct(self.created.as_bytes(), b'-')) {
-                    return None;
-                }
-                Role::Virtual
-            }
-            Place::VirtualColumn | Place::Index => Role::Indexed,
+            // Without an index, the server keeps no result of a virtual column, so only an error matters (`as_fallible`).
+            Place::VirtualColumn { .. } if !self.is_indexed(expression) => return None,
+            Place::VirtualColumn { .. } | Place::Index => Role::Indexed,
             // On MariaDB the undo switches CHECKs off.
             Place::Check if !mariadb => Role::Check,
             Place::Check | Place::UnenforcedCheck => return None,
@@ -272,9 +333,7 @@ impl<'a> Expressions<'a> {
             matches!(column.kind, ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Json)
         });
         let may_parse_time = reads_text && self.has_word(&expanded, TIMES);
-        let converts = if role == Role::Virtual {
-            Converts::Nothing
-        } else if self.has_word(&expanded, CONVERSIONS) || may_parse_time {
+        let converts = if self.has_word(&expanded, CONVERSIONS) || may_parse_time {
             Converts::AnyTime
         } else if inputs.iter().any(|column| column.kind == ColumnKind::Timestamp) {
             Converts::TimestampColumns

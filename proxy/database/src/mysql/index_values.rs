@@ -31,10 +31,11 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     let mysql = entry.as_mysql();
 
     // `zoned` lists the table's expressions whose results may depend on the session, such as on its time zone. Those in an index
-    // are compared, and the virtual columns that could fail in the undo. `(NULL)` stands for an expression that no query can
+    // are compared, and virtual columns that subtract are only evaluated. `(NULL)` stands for an expression that no query can
     // evaluate, that of a multi-valued index. It is left out.
-    let is_compared =
-        |one: &&ZonedExpression| matches!(one.role, Role::Indexed | Role::Virtual) && one.sql != "(NULL)";
+    let is_compared = |one: &&ZonedExpression| {
+        matches!(one.role, Role::Indexed | Role::Virtual { subtracts: true, .. }) && one.sql != "(NULL)"
+    };
     let indexed = Vec::from_iter(mysql.zoned.iter().filter(is_compared));
     if indexed.is_empty() {
         return Some(Vec::new());
@@ -42,9 +43,11 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
 
     // List the values to compare: an index's expression, or the name of an indexed virtual column.
     let is_column = |name: &str| mysql.generated.iter().any(|(column, _)| identifier(column) == name);
-    let mut values = Vec::from_iter(
-        indexed.iter().map(|one| if is_column(&one.name) { &one.name } else { &one.sql }).cloned(),
-    );
+    let mut values = Vec::from_iter(indexed.iter().map(|one| match one.role {
+        Role::Virtual { .. } => can_be_computed(&one.name),
+        _ if is_column(&one.name) => one.name.clone(),
+        _ => one.sql.clone(),
+    }));
 
     // Define the generated columns that those read. A generated column may read earlier ones, so go backwards. Each is cast to
     // its column's type, because the index has the value as that type stores it. `needed` is all the SQL so far, which is
@@ -147,9 +150,15 @@ pub(super) fn cast_type(column_type: &str) -> String {
     }
 }
 
+/// A condition that is true whatever the value is, but makes the server compute it. So the query fails if that fails.
+pub(super) fn can_be_computed(value: &str) -> String {
+    format!("IFNULL(OCTET_LENGTH({value}), 0) >= 0")
+}
+
 /// A 64-bit digest of these values, as SQL.
 pub(super) fn digest(values: &[String]) -> String {
-    let texts =
-        Vec::from_iter(values.iter().map(|value| format!("IFNULL(SHA2(CAST({value} AS BINARY), 256), '-')")));
-    format!("CAST(CONV(LEFT(SHA2(CONCAT({}), 256), 16), 16, 10) AS UNSIGNED)", texts.join(", "))
+    let texts = Vec::from_iter(
+        values.iter().map(|value| format!(", IFNULL(SHA2(CAST({value} AS BINARY), 256), '-')")),
+    );
+    format!("CAST(CONV(LEFT(SHA2(CONCAT(''{}), 256), 16), 16, 10) AS UNSIGNED)", texts.concat())
 }
