@@ -407,6 +407,10 @@ impl LockCheck<'_> {
             .await
             .map_err(MissError::Lock)?;
 
+        if planted(Bug::ForgetUndoneReads) && !decisions.undone.is_empty() {
+            return Ok(());
+        }
+
         // `decisions` lists only the writers that have not committed.
         let young_have_committed = decisions == Default::default();
         if old.is_empty() && young_have_committed {

@@ -94,7 +94,12 @@ async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked)
     if status != "committed" {
         // After a refused local COMMIT, the global transaction can only roll back.
         let refused = reported.iter().any(|reported| matches!(reported.answer, Response::Refused(_)));
-        if !refused || answer.is_ok() {
+        // The same holds after a COMMIT that PostgreSQL has answered with ROLLBACK, because of an earlier error.
+        let is_lost_commit = |(statement, reported): (&Statement, &Reply)| {
+            statement.text().starts_with("COMMIT")
+                && matches!(&reported.answer, Response::Done(_, text) if text.starts_with("C ROLLBACK"))
+        };
+        if !(refused || script.iter().zip(&reported).any(is_lost_commit)) || answer.is_ok() {
             let text = format!("answered {answer:?}, is {status}, though nothing was refused: {reported:?}");
             return Err(Finding::new("the commit has the wrong status", text));
         }

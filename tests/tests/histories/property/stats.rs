@@ -19,7 +19,7 @@ struct Count {
 pub(crate) struct Stats {
     counts: BTreeMap<&'static str, Count>,
     why: BTreeMap<String, usize>,
-    /// Cases that could not commit, because a local COMMIT was refused.
+    /// Cases that could not commit, because a local COMMIT was refused or has rolled back.
     pub not_committed: usize,
 }
 
