@@ -370,7 +370,8 @@ impl Suspect {
 /// such a branch:
 ///
 /// * If it is still active, it has not committed locally, and is dropped.
-/// * If it has committed, the view no longer lists it. Its changes are final, so it is dropped too.
+/// * If it has committed, the view no longer lists it. Its changes are final, so it is dropped too. So are the other branches
+///   of its transaction, whose records may still be there. A read that hid only those would show half of the transaction.
 /// * Otherwise it becomes a suspect without a record, and any of its rows counts.
 async fn with_records(
     source: &impl Branches,
@@ -394,7 +395,10 @@ async fn with_records(
         }
     }
     if !missing.is_empty() {
-        for seen in list(source, question, Freshness::Decisions).await? {
+        let current = list(source, question, Freshness::Decisions).await?;
+        let still_listed = BTreeSet::from_iter(current.iter().map(|seen| seen.branch.id));
+        suspects.retain(|suspect| still_listed.contains(&suspect.seen.branch.id));
+        for seen in current {
             let is_active = seen.state == BranchState::Undecided && seen.branch.status == TxStatus::Active;
             if missing.contains(&seen.branch.id) && !is_active {
                 suspects.push(Suspect { seen, record: None });

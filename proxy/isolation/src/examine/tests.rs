@@ -147,7 +147,7 @@ impl Constants for Digits {
 }
 
 /// The name of the answer. It is "harmless" if the images have proved that the statement has met nobody.
-fn answer(source: &OneBranch, changes: Changes, part: Part<'_>) -> &'static str {
+fn answer(source: &impl Branches, changes: Changes, part: Part<'_>) -> &'static str {
     let question = Question {
         xid: None,
         window: Window::since(Moment::default()),
@@ -224,4 +224,30 @@ fn all_policies_have_one_rule_for_missing_records_and_gaps() {
 fn a_table_without_a_definition_counts_whole_but_its_namesake_does_not() {
     assert_eq!(answer(&active("720", "730"), Changes::Storable, Part::whole("s.t")), "writers");
     assert_eq!(answer(&active("720", "730"), Changes::Storable, Part::whole("other.t")), "harmless");
+}
+
+/// A transaction with two branches, which commits while their records are read. Only the first record is found, in the cache.
+struct CommitsMeanwhile;
+
+impl Branches for CommitsMeanwhile {
+    async fn seen(&self, question: &Question<'_>, freshness: Freshness) -> Result<Seen, CallError> {
+        let one = OneBranch { at_first: Shown::Active, at_last: Shown::Committed, images: Images::Absent };
+        let Seen::Branches(mut branches) = one.seen(question, freshness).await? else { unreachable!() };
+        if let Some(mut second) = branches.first().cloned() {
+            second.branch.id = BranchId::new(2);
+            branches.push(second);
+        }
+        Ok(Seen::Branches(branches))
+    }
+
+    async fn images(&self, _: &[UndecidedBranch]) -> Vec<Images> {
+        vec![record("710", "720"), Images::Absent]
+    }
+}
+
+/// A read that hid the first branch alone would show half of the transaction.
+#[test]
+fn the_branches_of_a_committed_transaction_are_dropped_together() {
+    let rows = in_state_one();
+    assert_eq!(answer(&CommitsMeanwhile, Changes::Visible, Part::matching(&rows, None)), "nobody");
 }
