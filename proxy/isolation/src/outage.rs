@@ -10,6 +10,13 @@
 //! | Has been undone since the read began | Fails |
 //! | Is unknown to the view | Fails. The record may be committed or forged, so its images are never shown. |
 //!
+//! A commit leaves no such trace, because its records are simply deleted, each at its own time. Only `atone.progress` shows that:
+//! a proxy advances the time in that table before each deletion. So two more rules keep a read from seeing half of a transaction:
+//!
+//! * If that time changes, the lists begin anew. A transaction may have come and gone, of which an older snapshot has only a part.
+//! * A record that the view knows counts as unknown if its transaction may have committed since. That is so if another of its
+//!   records is missing, or if that time shows that other proxies still have a leader.
+//!
 //! A `Question` describes one read. Its `window` has two `Moment`s, which are times on the view's clock. The read took its
 //! snapshot after `since`, and before `until`. If the view was not current at any time after the snapshot, `until` is
 //! `Moment::FUTURE`.
@@ -30,7 +37,7 @@ use atone_proxy_coordinator_client::{
 use atone_proxy_database::{BackendError, Signer, SigningKey, UNDONE_RETENTION};
 use atone_undo_log::record::UndoRecord;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -41,6 +48,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The undo table keeps an undone record for at least `UNDONE_RETENTION`. After a longer time without a list, a record may have
 /// been undone and deleted unseen. The margin is for the drift of clocks.
 const LONGEST_GAP: Duration = UNDONE_RETENTION.saturating_sub(Duration::from_millis(100));
+/// How long after this proxy another may notice the loss of the leader, and still advance `atone.progress`.
+const LATEST_NOTICE: Duration = Duration::from_secs(1);
 /// With more records in the undo table, the proxy keeps no lists, so it cannot check reads.
 const MAX_RECORDS: usize = 10_000;
 
@@ -55,8 +64,10 @@ pub(crate) struct Outage {
 
 /// What an unbroken series of lists of the undo table has shown. A *list* is one query for the ids of all its records.
 struct Lists {
-    /// A moment after the first list. A snapshot from before it may have any change.
+    /// A moment after the first list that has found the present `progress`. A snapshot from before it may have any change.
     since: Moment,
+    /// The time in `atone.progress`.
+    progress: u64,
     /// When the last list was asked for.
     asked: Instant,
     records: BTreeMap<(Xid, BranchId), Listed>,
@@ -92,6 +103,9 @@ impl UndecidedRows {
         let asked = Instant::now();
         let listed = BTreeMap::from_iter(backend.list_records(MAX_RECORDS + 1).await?);
 
+        // This must follow the list, so that it covers each deletion which the list shows.
+        let progress = backend.stored_progress().await?;
+
         // `records` keeps the undone records after the table has dropped them, so it can outgrow the table and needs a limit too.
         lists.take_if(|lists| lists.asked.elapsed() > LONGEST_GAP || lists.records.len() > 2 * MAX_RECORDS);
         if listed.len() > MAX_RECORDS {
@@ -107,7 +121,12 @@ impl UndecidedRows {
 
         // `tick` advances the view's clock, so that what this list shows is later than every moment that a read has taken.
         let now = self.view().tick();
-        let lists = lists.get_or_insert_with(|| Lists { since: now, asked, records: BTreeMap::new() });
+        let lists =
+            lists.get_or_insert_with(|| Lists { since: now, progress, asked, records: BTreeMap::new() });
+        if lists.progress != progress {
+            lists.progress = progress;
+            lists.since = now;
+        }
         lists.asked = asked;
         // A record that goes without having been undone has committed.
         lists.records.retain(|id, known| listed.contains_key(id) || known.undone_at.is_some());
@@ -125,6 +144,16 @@ impl UndecidedRows {
             }
         }
         Ok(())
+    }
+
+    /// Whether this time from `atone.progress` shows that another proxy has had a leader since this one has lost it.
+    fn have_others_gone_on(&self, progress: u64) -> bool {
+        // If this proxy has just found a leader, the end of its last stream is no longer known.
+        let coordinator = self.coordinator();
+        let (Some(outage), Some(now)) = (coordinator.outage(), coordinator.cluster_time()) else {
+            return true;
+        };
+        Duration::from_millis(progress) + outage > Duration::from_millis(now) + LATEST_NOTICE
     }
 
     /// The branches that a read may have seen, when the leader has failed with this `error`. A branch has the state
@@ -157,9 +186,14 @@ impl UndecidedRows {
         // the snapshot, and they add the branches that the view lacks.
         let is_in_view = window.until != Moment::FUTURE;
         let is_in_lists = window.since >= lists.since;
-        let seen = self
-            .view()
-            .peek(|view| view.seen_in(window, xid, changes, &parts.iter().map(|part| part.row_set())));
+
+        // Both answers come from one look at the view, because a new stream may replace it at any time.
+        let mut recorded_in_view = BTreeSet::new();
+        let seen = self.view().peek(|view| {
+            recorded_in_view
+                .extend(lists.records.keys().filter(|(writer, id)| view.has_branch(*writer, *id)).copied());
+            view.seen_in(window, xid, changes, &parts.iter().map(|part| part.row_set()))
+        });
         if !is_in_view && !is_in_lists {
             return Err(Unknown::Gap);
         }
@@ -169,14 +203,24 @@ impl UndecidedRows {
             None | Some(Seen::Incomplete) => return Err(Unknown::Gap),
         };
 
+        // Find the transactions that may have committed before the snapshot without this proxy's knowledge. Their remaining
+        // records may be only some of their changes, and later writers may have changed their rows.
+        let id = |seen: &SeenBranch| (seen.branch.xid, seen.branch.id);
+        let is_view_outdated = !is_in_view && self.have_others_gone_on(lists.progress);
+        let unrecorded = known.iter().filter(|seen| is_in_lists && !lists.records.contains_key(&id(seen)));
+        let incomplete = BTreeSet::from_iter(unrecorded.map(|seen| seen.branch.xid));
+        let may_have_committed = |writer: Xid| is_view_outdated || incomplete.contains(&writer);
+
         // Take the branches that the view has, and correct their states by the undo table. One that had ended before the snapshot
         // is left out.
-        let id = |seen: &SeenBranch| (seen.branch.xid, seen.branch.id);
         let mut suspects = Vec::new();
         let images = self.images(&Vec::from_iter(known.iter().map(|seen| seen.branch.clone()))).await;
         for (mut seen, images) in known.into_iter().zip(images) {
             if seen.state == BranchState::Undecided {
                 match lists.records.get(&id(&seen)) {
+                    Some(Listed { undone_at: None, .. }) if may_have_committed(seen.branch.xid) => {
+                        seen = unknown_branch(seen.branch.xid, seen.branch.id);
+                    }
                     // Its record is still there, so it is undecided.
                     Some(Listed { undone_at: None, .. }) => {}
                     // It was undone before the snapshot, which therefore lacks its changes.
@@ -203,7 +247,7 @@ impl UndecidedRows {
 
         // Add the records that the view does not know, except for the reader's own and those undone before the snapshot.
         for (&(writer, id), listed) in &lists.records {
-            let is_known = self.view().peek(|view| view.has_branch(writer, id)) == Some(true);
+            let is_known = recorded_in_view.contains(&(writer, id));
             let is_own = Some(writer) == xid;
             let was_undone_before_snapshot =
                 listed.undone_at.is_some_and(|undone_at| undone_at <= window.since);
@@ -215,7 +259,7 @@ impl UndecidedRows {
     }
 }
 
-/// A branch that only the undo table shows. Its keys are unknown, so it gets one key that stands for every table. It counts as
+/// A branch of unknown outcome. Its keys may be unknown too, so it gets one key that stands for every table. It counts as
 /// undone, so a read that it concerns fails.
 fn unknown_branch(xid: Xid, id: BranchId) -> SeenBranch {
     let branch = UndecidedBranch {

@@ -131,7 +131,7 @@ impl Backend {
     }
 
     /// The time in the table, or 0 if it is empty.
-    async fn stored_progress(&self) -> Result<u64, BackendError> {
+    pub async fn stored_progress(&self) -> Result<u64, BackendError> {
         let (mut rows, _) = self.select(&format!("SELECT time_ms FROM {TABLE}")).await?;
         Ok(rows.pop().and_then(|[time]| time.parse().ok()).unwrap_or_default())
     }

@@ -1,4 +1,5 @@
-//! Plain reads beside steady commits and rollbacks, through three proxies, while a proxy and the coordinator crash.
+//! Plain reads beside steady commits and rollbacks, through three proxies, while a proxy and the coordinator crash, and
+//! while one proxy is cut off from the coordinator.
 //!
 //! * Auditors add up all accounts, while transfers move money in two branches. A wrong total shows an aborted, intermediate or
 //!   fractured read.
@@ -12,7 +13,7 @@ mod clients;
 use crate::{programs, seed};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::servers::{Coordinator, Database, Forwarder, Kind, Proxy};
 use atone_tests::session::Session;
 use atone_tests::tier;
 use clients::{ACCOUNTS, BALANCE, Client, Findings, Shared};
@@ -49,8 +50,18 @@ async fn create_tables(database: &Database) -> Session {
     direct
 }
 
-/// Kills a proxy, and then the coordinator: once for a moment, and once for so long that reads go on without it.
-async fn cause_faults(coordinator: &mut Coordinator, proxies: &mut [Proxy; 3], round: usize) {
+/// Cuts one proxy off while the others go on. Then kills a proxy, and then the coordinator: once for a moment, and once for so
+/// long that reads go on without it. `links` connect the proxies to the coordinator.
+async fn cause_faults(
+    coordinator: &mut Coordinator,
+    proxies: &mut [Proxy; 3],
+    links: &[Forwarder; 3],
+    round: usize,
+) {
+    sleep(CALM).await;
+    links[round % 3].cut(true);
+    sleep(OUTAGE + CALM).await;
+    links[round % 3].cut(false);
     sleep(CALM).await;
     tokio::task::block_in_place(|| {
         proxies[round % 3].kill9();
@@ -71,8 +82,10 @@ async fn run(kind: Kind, profile: Profile, rounds: usize) -> Findings {
     let database = Database::lease(kind).unwrap();
     let mut direct = create_tables(&database).await;
     let mut coordinator = Coordinator::start(profile).unwrap();
-    let mut proxies =
-        [(); 3].map(|()| Proxy::start_with(profile, Some(&coordinator.grpc()), &[&database], KEYS).unwrap());
+    let links = [(); 3].map(|()| Forwarder::to_address(&coordinator.grpc()).unwrap());
+    let mut proxies = links
+        .each_ref()
+        .map(|link| Proxy::start_with(profile, Some(&link.address()), &[&database], KEYS).unwrap());
 
     let (shared, seed) = (std::sync::Arc::new(Shared::default()), seed());
     let clients = Vec::from_iter((0..9).map(|number| {
@@ -88,7 +101,7 @@ async fn run(kind: Kind, profile: Profile, rounds: usize) -> Findings {
         if has_enough || !shared.findings().wrong.is_empty() {
             break;
         }
-        cause_faults(&mut coordinator, &mut proxies, round).await;
+        cause_faults(&mut coordinator, &mut proxies, &links, round).await;
     }
     shared.is_over.store(true, Ordering::Relaxed);
     join_all(clients).await.into_iter().for_each(|ended| ended.expect("no client panics"));

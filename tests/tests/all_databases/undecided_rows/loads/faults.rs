@@ -4,7 +4,9 @@ use super::fixture::{Fixture, IMPATIENT_READS, commit_globally};
 use crate::undecided_rows::client::Client;
 use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Forwarder, Kind, Proxy, ports};
+use atone_tests::session::Session;
 use atone_tests::wait;
 
 const TABLES: [&str; 3] = [
@@ -74,6 +76,113 @@ pub(crate) async fn a_load_of_an_unknown_change_fails_without_a_leader(kind: Kin
     }
     remote.set_connected(true).await;
     readers[1].decide(true).await.unwrap();
+}
+
+/// Moves 3 from product 1 to product 2, in two branches.
+const TRANSFER: [&str; 2] = [
+    "UPDATE product SET price = price - 3 WHERE id = 1",
+    "UPDATE product SET price = price + 3 WHERE id = 2",
+];
+const TOTAL: &str = "SELECT SUM(price) FROM product";
+
+/// A read of the total of 20 may fail without a leader, but must not give another one.
+async fn assert_whole_or_refused(reader: &mut Client, case: &str) {
+    match reader.run(TOTAL).await {
+        Ok(total) => assert_eq!(total.rows, [["20"]], "{case}"),
+        Err(error) => {
+            assert!(error.contains("cannot check whether the rows read are committed"), "{case}: {error}")
+        }
+    }
+}
+
+/// A direct connection that may change the undo table.
+async fn service_client(fixture: &Fixture) -> Client {
+    Client::over(Session::open_as(SERVICE, fixture.kind, fixture.database.port(), "shop").await.unwrap())
+}
+
+async fn await_deletions(admin: &mut Client) {
+    wait::until("the records are deleted", async || {
+        let left = admin.must("SELECT xid FROM atone.undo_log").await;
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    })
+    .await;
+}
+
+/// The snapshot has the first branch. The transaction is complete and gone before the reader's proxy lists the undo table.
+pub(crate) async fn a_commit_during_a_read_without_a_leader_is_not_shown_in_part(kind: Kind) {
+    let (fixture, _) = Fixture::start(kind, &TABLES).await;
+    let mut admin = service_client(&fixture).await;
+    // The first global write to a table would wait for the lease of the proxy that is cut off.
+    fixture.writer("UPDATE product SET note = 1 WHERE id = 2").await.decide(true).await.unwrap();
+    await_deletions(&mut admin).await;
+    let mut remote = RemoteProxy::start(&fixture);
+    remote.proxy.restart_with_hold_at("proxy.before_check_read").unwrap();
+    let mut reader = remote.client().await;
+    remote.set_connected(false).await;
+    assert_eq!(reader.must(TOTAL).await, [["20"]]);
+
+    let mut writer = fixture.writer(TRANSFER[0]).await;
+    remote.proxy.hold();
+    let (total, ()) = tokio::join!(reader.must(TOTAL), async {
+        remote.proxy.await_held(1).await;
+        writer.run(TRANSFER[1]).await.unwrap();
+        writer.decide(true).await.unwrap();
+        await_deletions(&mut admin).await;
+        remote.proxy.release();
+    });
+    assert_eq!(total, [["20"]]);
+}
+
+/// A transaction commits while the reader's proxy is cut off. Its undo records are deleted one by one, so the test keeps one of them.
+pub(crate) async fn a_commit_that_the_proxy_has_missed_is_not_hidden_in_part(kind: Kind) {
+    let (fixture, _) = Fixture::start(kind, &TABLES).await;
+    let mut admin = service_client(&fixture).await;
+    let remote = RemoteProxy::start(&fixture);
+    let mut reader = remote.client().await;
+
+    // The proxy knows the first branch, and perhaps the second.
+    for known_branches in [1, 2] {
+        let mut writer = fixture.writer(TRANSFER[0]).await;
+        admin.must("CREATE TABLE kept AS SELECT * FROM atone.undo_log").await;
+        if known_branches == 2 {
+            writer.run(TRANSFER[1]).await.unwrap();
+        }
+        assert_eq!(reader.must(TOTAL).await, [["20"]]);
+        remote.set_connected(false).await;
+        if known_branches == 1 {
+            // This read waits until the proxy takes the loss for an outage.
+            assert_whole_or_refused(&mut reader, "before the second branch").await;
+            writer.run(TRANSFER[1]).await.unwrap();
+        }
+        writer.decide(true).await.unwrap();
+        await_deletions(&mut admin).await;
+        admin.run("INSERT INTO atone.undo_log SELECT * FROM kept | DROP TABLE kept").await.unwrap();
+
+        assert_whole_or_refused(&mut reader, &format!("{known_branches} known branches")).await;
+        admin.must("DELETE FROM atone.undo_log").await;
+        assert_eq!(reader.must(TOTAL).await, [["20"]]);
+        remote.set_connected(true).await;
+    }
+}
+
+/// The coordinator dies just after a commit, of which one proxy has not heard. Another has deleted one of the two undo records.
+pub(crate) async fn a_commit_just_before_an_outage_is_not_hidden_in_part(kind: Kind) {
+    let (mut fixture, _) = Fixture::on(Database::lease(kind).unwrap(), &TABLES, IMPATIENT_READS).await;
+    let mut admin = service_client(&fixture).await;
+    let mut reader = fixture.client(1).await;
+    let _writer = fixture.writer(&TRANSFER.join(" | ")).await;
+    assert_eq!(reader.must(TOTAL).await, [["20"]]);
+    fixture.coordinator.kill9();
+    assert_eq!(reader.must(TOTAL).await, [["20"]]);
+
+    admin.must("CREATE TABLE kept AS SELECT * FROM atone.undo_log").await;
+    for branch in admin.must("SELECT branch_id FROM kept").await.concat() {
+        admin.must(&format!("DELETE FROM atone.undo_log WHERE branch_id = {branch}")).await;
+        assert_whole_or_refused(&mut reader, &format!("without the record of branch {branch}")).await;
+        admin
+            .must(&format!("INSERT INTO atone.undo_log SELECT * FROM kept WHERE branch_id = {branch}"))
+            .await;
+    }
 }
 
 /// The rows stay undecided until an operator has resolved the rollback.

@@ -70,6 +70,9 @@ macro_rules! server_tests {
             release_tests!($(#[$tier])* on Database::lease(Kind::$kind).unwrap());
             define_test!($(#[$tier])* results::a_row_is_committed_however_it_arrives(Kind::$kind));
             define_test!($(#[$tier])* faults::a_load_of_an_unknown_change_fails_without_a_leader(Kind::$kind));
+            define_test!($(#[$tier])* faults::a_commit_during_a_read_without_a_leader_is_not_shown_in_part(Kind::$kind));
+            define_test!($(#[$tier])* faults::a_commit_that_the_proxy_has_missed_is_not_hidden_in_part(Kind::$kind));
+            define_test!($(#[$tier])* faults::a_commit_just_before_an_outage_is_not_hidden_in_part(Kind::$kind));
             define_test!($(#[$tier])* faults::a_blocked_rollback_does_not_hold_up_readers(Kind::$kind));
             define_test!(#[ignore = "full tier"] batches::a_load_by_an_integer_or_uuid_sends_no_further_query(Kind::$kind));
             define_test!(#[ignore = "full tier"] batches::a_load_by_text_concerns_only_its_row(Kind::$kind));
