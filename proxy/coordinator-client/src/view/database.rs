@@ -135,6 +135,13 @@ impl Database {
             Change::Status(branch, status) => {
                 self.branches.entry(branch).and_modify(|branch| branch.status = status);
             }
+            Change::Released((xid, _), Outcome::Committed) => {
+                // A commit releases all branches at once, but each has an event of its own. A read that looked between two of
+                // those would take one branch for committed, and hide the other.
+                for id in Vec::from_iter(self.branches_of(xid).map(|branch| branch.id)) {
+                    self.release((xid, id), Outcome::Committed, now);
+                }
+            }
             Change::Released(branch, outcome) => self.release(branch, outcome, now),
             Change::Counted(releases) => self.releases = Some(releases),
             Change::XaRegistered((xid, id), writes) => {

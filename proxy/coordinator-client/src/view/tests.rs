@@ -162,6 +162,20 @@ fn a_commit_voids_a_read_only_if_two_of_its_branches_wrote_the_tables_read() {
     assert_eq!(read(&database, before, "s.account"), Some(vec![BranchState::SplitCommit; 2]));
 }
 
+#[test]
+fn no_event_of_a_commit_leaves_a_part_of_its_transaction_undecided() {
+    for first in 0..3 {
+        let mut database = Database::default();
+        let before = tick();
+        let mut branches = [1, 2, 3].map(|id| register(&mut database, 1, id.into(), &[key("s.account", id)]));
+        branches.rotate_left(first);
+        for branch in branches {
+            apply(&mut database, Change::Released(branch, Outcome::Committed));
+            assert_eq!(read(&database, before, "s.account"), Some(vec![BranchState::SplitCommit; 3]));
+        }
+    }
+}
+
 /// Every place of a snapshot's window among the events of a transaction with two branches.
 #[test]
 fn a_commit_is_split_exactly_if_the_snapshot_may_have_only_one_branch() {
