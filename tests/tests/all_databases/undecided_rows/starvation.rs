@@ -2,11 +2,13 @@
 
 use super::client::{Client, Variant};
 use super::cluster::{Cluster, create_schema};
+use super::loads::fixture::Fixture;
 use super::traffic::Traffic;
 use super::{Checked, Failures, same};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::forwarder::Forwarder;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::wait;
 use std::time::Duration;
 
 /// Three runs fail, and the fourth gets a turn.
@@ -109,5 +111,41 @@ async fn an_undo_fails_no_retry_through_a_distant_proxy() {
         let (first, ()) = tokio::join!(client.send("SELECT sum_up()"), undo);
         assert_eq!(first.unwrap_err().0, "40001");
         assert_eq!(client.send("SELECT sum_up()").await.unwrap().rows, [["80"]], "prepared: {prepared}");
+    }
+}
+
+/// The wait for a turn moves to the server, where it takes the snapshot of a transaction at REPEATABLE READ.
+#[tokio::test]
+async fn a_read_after_its_turn_sees_a_whole_transaction() {
+    const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ";
+    const TOTAL: &str = "SELECT SUM(n)::int FROM stock";
+    const RESTOCK: &str = "UPDATE stock SET n = 11 WHERE id = 1";
+    const WAITING: &str = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+    for (prepared, begins_in_same_query) in [(false, false), (true, false), (false, true)] {
+        let (fixture, mut direct) = Fixture::start(Kind::Pg15, &TABLES).await;
+        let mut reader = fixture.client(1).await;
+        reader.prepared = prepared;
+
+        // Three failures earn the turn. Only a transaction's first statement could run again.
+        for _ in 0..3 {
+            let mut writer = fixture.writer(RESTOCK).await;
+            reader.run(&format!("{BEGIN} | SELECT 1")).await.unwrap();
+            writer.decide(false).await.unwrap();
+            assert_eq!(reader.send(TOTAL).await.unwrap_err().0, "40001");
+            reader = fixture.client(1).await;
+            reader.prepared = prepared;
+        }
+
+        let mut writer = fixture.writer(RESTOCK).await;
+        let script = format!("{BEGIN}{} {TOTAL}", if begins_in_same_query { ";" } else { " |" });
+        let (total, ()) = tokio::join!(reader.run(&script), async {
+            wait::until("the reader waits on the server", async || {
+                if direct.must(WAITING).await.is_empty() { Err("no session waits") } else { Ok(()) }
+            })
+            .await;
+            writer.run("UPDATE stock SET n = 9 WHERE id = 2").await.unwrap();
+            writer.decide(true).await.unwrap();
+        });
+        assert_eq!(total.unwrap().rows, [["80"]], "{script}, prepared: {prepared}");
     }
 }

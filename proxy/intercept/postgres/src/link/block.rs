@@ -49,8 +49,8 @@ pub(crate) struct Block {
     status: u8,
     kind: Kind,
     position: Position,
-    /// A Parse has come since the block was opened. At REPEATABLE READ it has taken the block's snapshot.
-    has_parsed: bool,
+    /// A message has come since the block was opened. At REPEATABLE READ the block may have its snapshot since then.
+    may_have_snapshot: bool,
     /// Why the proxy has rolled the client's block back. Its statements get this error until it ends the block.
     aborted: Option<ClientError>,
     /// Counts the transactions that the client has ended.
@@ -63,7 +63,7 @@ impl Block {
             status,
             kind: Kind::None,
             position: Position::Other,
-            has_parsed: false,
+            may_have_snapshot: false,
             aborted: None,
             ends: 0,
         }
@@ -121,23 +121,23 @@ impl Block {
             (Position::First | Position::Other, _) => Position::Other,
         };
 
-        // A Parse counts only for the first statement of its block.
-        self.has_parsed &= self.position == Position::First;
+        // Such a message counts only for the first statement of its block.
+        self.may_have_snapshot &= self.position == Position::First;
     }
 
-    /// The client prepares a statement. Returns whether that may take the snapshot of a block.
-    pub(crate) fn parse_received(&mut self) -> bool {
-        if self.position != Position::Opening || self.has_parsed {
+    /// A message for a statement has come, such as a Parse. Returns whether it is the first that may take the snapshot of a block.
+    pub(crate) fn message_received(&mut self) -> bool {
+        if self.position != Position::Opening || self.may_have_snapshot {
             return false;
         }
-        self.has_parsed = true;
+        self.may_have_snapshot = true;
         true
     }
 
     /// Whether the statement that has just been received in this role comes before the snapshot of a block, or may take it.
     pub(crate) fn may_take_snapshot(&self, role: BlockRole) -> bool {
-        // A Parse at the start of the block has taken the snapshot already.
-        let is_at_start_without_snapshot = self.position != Position::Other && !self.has_parsed;
+        // An earlier message at the start of the block may have taken the snapshot already.
+        let is_at_start_without_snapshot = self.position != Position::Other && !self.may_have_snapshot;
 
         // For example, the Query `BEGIN; SELECT …`.
         let may_begin_and_read = role == BlockRole::Several && self.is_idle();

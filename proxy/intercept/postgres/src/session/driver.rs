@@ -26,7 +26,7 @@ use crate::{
     },
     isolation::{advisory_locks, await_advisory_locks, checks_guards},
     link::{End, Link, Stop},
-    round_trip::{Place, check_counters, report, send},
+    round_trip::{Place, check_counters, report, send, send_statements},
     statement::{BlockRole, Execution},
     transaction::{Budget, RunVerdict, Transaction},
 };
@@ -105,18 +105,21 @@ impl Session {
         let statement = &execution.statement;
         self.txn.binding.activity().set_running(statement.plan.clone());
 
-        // A statement that rollbacks have made fail or repeat several times in a row takes a *turn*: its tables are closed to new
-        // global transactions while it runs.
-        let mut turn = Ok(());
-        if link.turn.begin_statement(&link.resource.undecided.streaks, statement.plan.clone())
-            && link.can_run()
-        {
-            turn = self.txn.lock_check(link).take_turn().await;
-        }
-
         // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
         note_statement(link, &mut self.txn, execution, is_new);
+
+        // A statement that rollbacks have made fail or repeat several times in a row takes a *turn*: its tables are closed to new
+        // global transactions while it runs. The wait for that may move to the server and take the block's snapshot there, so
+        // it must follow `note_statement`.
+        let mut turn = Ok(());
+        if link.turn.begin_statement(&link.resource.undecided.streaks, statement.plan.clone()) {
+            // A queued `BEGIN ISOLATION LEVEL` would fail behind that wait.
+            Box::pin(send_statements(link, &mut self.txn)).await?;
+            if link.can_run() {
+                turn = self.txn.lock_check(link).take_turn().await;
+            }
+        }
 
         // Run it, and report its error if it has one.
         let mut ran = match turn {

@@ -256,6 +256,11 @@ impl Session {
             }
             return if matches!(tag, b'Q' | b'F' | b'S') { self.on_sync().await } else { Ok(()) };
         }
+
+        // Even a Parse, Bind or Describe may take the snapshot of a block. So may any wait or query of the proxy from here on.
+        if matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q') && link.block.message_received() {
+            txn.snapshot_begins(&link.resource);
+        }
         if let Err(stop) = self.admit(message, about).await {
             return self.refuse_message(message, about, stop).await;
         }
@@ -389,11 +394,6 @@ impl Session {
 fn prepare_for_message(link: &mut Link, txn: &mut Transaction, tag: u8, about: &Subject) {
     txn.note_batch_start(link);
     link.batch.message_received(tag);
-
-    // Even a Parse may take the snapshot of a block.
-    if tag == b'P' && link.block.parse_received() {
-        txn.snapshot_begins(&link.resource);
-    }
 
     // A simple Query destroys the unnamed portal.
     if tag == b'Q' {

@@ -115,7 +115,7 @@ impl Session {
                 // Note the moment if this message may take the block's snapshot. A Parse may take it too.
                 if tag != b'P' {
                     txn.note_snapshot(link, subject.block_role());
-                } else if link.block.parse_received() {
+                } else if link.block.message_received() {
                     txn.snapshot_begins(&link.resource);
                 }
                 follow_read_settings(txn, &subject, tag, body);
