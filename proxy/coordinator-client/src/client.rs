@@ -53,7 +53,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::Instant;
-pub use view::{AfterRead, DatabaseView, ReadEnd, Reserving, RollbackBegun};
+pub use view::{AfterRead, DatabaseView, EndingBranch, ReadEnd, Reserving};
 
 /// Maximum concurrent calls. Further calls wait for a slot within their own timeout.
 const CALLS: usize = 8192;

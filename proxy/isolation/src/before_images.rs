@@ -110,6 +110,8 @@ pub struct Guess {
     branches: BTreeSet<BranchId>,
     /// The global transactions of those branches.
     writers: BTreeSet<Xid>,
+    /// One of those transactions has committed. A newer snapshot would show it.
+    pub hides_commit: bool,
     /// The lock keys of the rows.
     pub keys: Vec<LockKey>,
     /// The hidden changes, which a later write of the same reader must not overwrite (`stale_rows`).
@@ -459,6 +461,7 @@ impl Guess {
             let branch = &suspect.seen.branch;
             self.writers.insert(branch.xid);
             self.branches.insert(branch.id);
+            self.hides_commit |= suspect.seen.state == BranchState::SplitCommit;
 
             // Remember the hidden changes, which the reader must not overwrite later. Only those from before the read count.
             // Without Atone, too, a read does not see a change that begins after it, and nothing keeps its client from

@@ -41,8 +41,6 @@ pub struct KeptSnapshot {
     since: Option<Moment>,
     /// Set once a statement has certainly read from the snapshot, which therefore exists.
     taken: Option<Taken>,
-    /// A moment after all statements before the running one.
-    statement_began: Option<Moment>,
     /// All branches of the transactions that a read has hidden. A `Suspect` is a branch with its undo record.
     pub(crate) hidden: Vec<Suspect>,
     /// The branches whose undo records the session has looked for in the snapshot, each with whether the record was there.
@@ -73,9 +71,7 @@ impl KeptSnapshot {
 
     /// Call this before each statement that may take the snapshot.
     pub fn may_begin(&mut self, undecided: &UndecidedRows) {
-        let now = undecided.mark();
-        self.since.get_or_insert(now);
-        self.statement_began = Some(now);
+        self.since.get_or_insert_with(|| undecided.mark());
     }
 
     pub fn is_taken(&self) -> bool {
@@ -85,6 +81,7 @@ impl KeptSnapshot {
     /// Closes the window, because the last statement has certainly read from the snapshot. `xid` is its global transaction.
     pub fn was_taken(&mut self, undecided: &UndecidedRows, xid: Option<Xid>) {
         if self.taken.is_none() && !self.is_doubtful {
+            undecided.note_kept_snapshot();
             let view = undecided.view();
             let after = view.after_read(|view| view.has_other_branches(xid));
 
@@ -109,9 +106,11 @@ impl KeptSnapshot {
 
     /// The window in which the snapshot was taken. It has no end until `was_taken` is called.
     pub fn window(&self) -> Window {
+        let until = self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.until.moment());
         Window {
             since: self.since.unwrap_or_default(),
-            until: self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.until.moment()),
+            until,
+            kept_until: Some(until),
             taken_in: self.taken.as_ref().and_then(|taken| taken.xid),
         }
     }
@@ -162,15 +161,15 @@ impl KeptSnapshot {
         self.examined.extend(asked.iter().map(|branch| (*branch, found.contains(branch))));
     }
 
-    /// Whether the snapshot certainly has no change of this branch, because it lacks the undo record.
+    /// Whether the snapshot lacks this branch's undo record, so that there is nothing to hide. Either it has no change of the
+    /// branch, or the whole transaction had committed before it, and the record was deleted.
     pub(crate) fn lacks(&self, seen: &SeenBranch) -> bool {
         self.examined.get(&seen.branch.id) == Some(&false)
     }
 
-    /// Whether only its undo record can tell what the snapshot has of this branch. That does not work for a split commit, because
-    /// a commit deletes the record too.
+    /// Whether only its undo record can tell what the snapshot has of this branch.
     pub(crate) fn is_unsure_of(&self, seen: &SeenBranch) -> bool {
-        seen.state != BranchState::SplitCommit && !self.lacks(seen) && !self.has_images_of(seen)
+        !self.lacks(seen) && !self.has_images_of(seen)
     }
 
     /// Whether the before images of this branch are certainly the committed rows of the snapshot.
@@ -182,20 +181,16 @@ impl KeptSnapshot {
             // It holds them even now.
             BranchState::Undecided => true,
             // An end before `settled` may have come before the snapshot.
-            BranchState::Undone => seen.ended_at > settled,
-            // It must also have committed after this statement began. Otherwise an earlier read may have shown it.
-            BranchState::SplitCommit => {
-                seen.ended_at > settled && self.statement_began.is_some_and(|began| seen.ended_at > began)
-            }
+            BranchState::Undone | BranchState::SplitCommit => seen.ended_at > settled,
         };
         let was_hidden = self.hidden.iter().any(|hidden| hidden.seen.branch.id == seen.branch.id);
         let has_record = self.examined.get(&seen.branch.id) == Some(&true);
 
         // These are the two ways of the module comment. The first line: the branch had its locks before the window began, and
         // kept them through it, or an earlier read has hidden it. The second line: the snapshot has its undo record. For a split
-        // commit the record is not enough, because an earlier read may have shown the committed change. It counts only if it is
-        // hidden already.
-        seen.registered_at <= self.window().since && (has_outlasted || was_hidden)
-            || has_record && (seen.state != BranchState::SplitCommit || was_hidden)
+        // commit the record is not enough, because it outlasts the commit, after which others may have changed the rows.
+        let had_locks = has_outlasted || was_hidden;
+        seen.registered_at <= self.window().since && had_locks
+            || has_record && (seen.state != BranchState::SplitCommit || had_locks)
     }
 }

@@ -98,6 +98,8 @@ pub struct UndecidedRows {
     pub streaks: Streaks,
     /// What the undo table has shown while no coordinator answers (`outage`).
     pub(crate) outage: Outage,
+    /// A session has kept a snapshot for several statements.
+    has_kept_snapshots: AtomicBool,
 }
 
 /// The tables of a scope. `None` stands for all.
@@ -121,6 +123,7 @@ impl UndecidedRows {
             stale_rows: StaleRows::default(),
             streaks: Streaks::default(),
             outage: Outage::default(),
+            has_kept_snapshots: AtomicBool::new(false),
         }
     }
 
@@ -148,6 +151,14 @@ impl UndecidedRows {
     /// Whether a coordinator is connected that knows this database. No coordinator knows a replica.
     fn can_list(&self) -> bool {
         self.coordinator.connected() && !self.backend.is_read_only()
+    }
+
+    /// Notes that sessions of this proxy keep their snapshots, as at REPEATABLE READ. Such a snapshot may need the undo records
+    /// of a transaction that has committed since.
+    pub fn note_kept_snapshot(&self) {
+        if !self.has_kept_snapshots.load(Ordering::Relaxed) {
+            self.has_kept_snapshots.store(true, Ordering::Relaxed);
+        }
     }
 
     /// A moment before any statement that starts after this call.
@@ -372,7 +383,7 @@ impl UndecidedRows {
         });
     }
 
-    /// Runs three loops, forever. One caches the records of branches that roll back, and one drops the records that no statement
+    /// Runs three loops, forever. One caches the records of ending branches, and one drops the records that no statement
     /// will ask for. `follow_outages` polls the undo table while no coordinator answers, once a statement has asked for that.
     pub async fn maintain_records(&self) {
         let pruning = async {
@@ -383,7 +394,7 @@ impl UndecidedRows {
             }
         };
         tokio::select! {
-            () = self.keep_records_of_rollbacks() => {}
+            () = self.keep_ending_records() => {}
             () = self.follow_outages() => {}
             () = pruning => {}
         }
@@ -434,24 +445,26 @@ impl UndecidedRows {
 
     /// Reads the record of each branch that begins to roll back, forever. The record is deleted about a second after its undo, but a
     /// session that has read the branch's rows may write only much later, and must then compare its reads with them.
-    async fn keep_records_of_rollbacks(&self) {
-        let mut rollbacks = self.view.rollbacks();
+    ///
+    /// For kept snapshots, it also reads those of a commit with several branches, just before their deletion. A snapshot that has
+    /// only some of the branches needs them to prove them harmless, or to hide them.
+    async fn keep_ending_records(&self) {
+        let mut endings = self.view.ending_branches();
         loop {
-            let mut begun = match rollbacks.recv().await {
+            let mut batch = match endings.recv().await {
                 Ok(first) => vec![first],
-                // Some rollbacks were missed. That is safe, because without its record any row of a branch counts as read.
+                // Some branches were missed. That is safe, because without its record any row of a branch counts as read.
                 Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
-            begun.extend(std::iter::from_fn(|| rollbacks.try_recv().ok()));
-            begun.retain(|rollback| {
-                let (_, branch_id) = rollback.branch;
-                *rollback.resource == *self.backend.name() && self.records.get(branch_id).is_none()
+            batch.extend(std::iter::from_fn(|| endings.try_recv().ok()));
+            batch.retain(|ending| {
+                let (_, branch_id) = ending.branch;
+                let is_needed = !ending.is_committed || self.has_kept_snapshots.load(Ordering::Relaxed);
+                is_needed && *ending.resource == *self.backend.name() && self.records.get(branch_id).is_none()
             });
             let branches = Vec::from_iter(
-                begun
-                    .iter()
-                    .filter_map(|rollback| self.view.peek(|view| view.branch(rollback.branch)).flatten()),
+                batch.iter().filter_map(|ending| self.view.peek(|view| view.branch(ending.branch)).flatten()),
             );
             if !branches.is_empty() {
                 self.images(&branches).await;

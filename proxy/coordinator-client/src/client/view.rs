@@ -18,7 +18,9 @@
 use super::holds::{Rivalry, SEND_AFTER};
 use super::{CallError, Client, ClosedTables, TIMEOUT};
 use crate::view::{Database, LeasePolicy, Moment, Reaction, View};
-use atone_protocol::feed::{Change, Event, EventKind, FeedRequest, LEASE, Position, Sink, Subscription};
+use atone_protocol::feed::{
+    Change, Event, EventKind, FeedRequest, LEASE, Outcome, Position, Sink, Subscription,
+};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::reservations::Reserve;
 use atone_protocol::{BranchId, TxStatus, Xid};
@@ -34,8 +36,8 @@ const RENEWAL_PAUSE: Duration = Duration::from_millis(LEASE.as_millis() as u64 /
 const RETURN_WAIT: Duration = Duration::from_millis(500);
 /// How often a question is asked if the stream keeps being replaced before its answer is used.
 const MAX_QUESTIONS: usize = 5;
-/// The capacity of the channel for [`RollbackBegun`]. A subscriber that falls further behind misses the oldest messages.
-const MAX_QUEUED_ROLLBACKS: usize = 1_024;
+/// The capacity of the channel for [`EndingBranch`]. A subscriber that falls further behind misses the oldest messages.
+const MAX_QUEUED_ENDINGS: usize = 1_024;
 
 /// The view, and the signals for the task that maintains it.
 pub(super) struct SharedView {
@@ -51,16 +53,19 @@ pub(super) struct SharedView {
     question_due: Notify,
     /// The view's clock, for sessions that do not take the lock.
     clock: AtomicU64,
-    rollbacks: broadcast::Sender<RollbackBegun>,
+    endings: broadcast::Sender<EndingBranch>,
 }
 
-/// A branch whose transaction has begun to roll back.
+/// A branch whose undo record will soon be deleted, although a snapshot may still need it. Its transaction has begun to roll
+/// back, or has committed several branches in this database.
 #[derive(Clone)]
-pub struct RollbackBegun {
+pub struct EndingBranch {
     /// The resource name.
     pub resource: Arc<str>,
     /// The transaction and the branch.
     pub branch: (Xid, BranchId),
+    /// Its transaction has committed.
+    pub is_committed: bool,
 }
 
 /// The first moment after a read at which the view was current.
@@ -137,7 +142,7 @@ impl SharedView {
             holds_due: Notify::new(),
             question_due: Notify::new(),
             clock: AtomicU64::new(0),
-            rollbacks: broadcast::Sender::new(MAX_QUEUED_ROLLBACKS),
+            endings: broadcast::Sender::new(MAX_QUEUED_ENDINGS),
         }
     }
 
@@ -152,9 +157,12 @@ impl SharedView {
 
     /// Applies an event of the leader's feed, and wakes the tasks that must react to it.
     pub(super) fn apply(&self, event: Event) {
-        let rollback = match &event.kind {
+        let ending = match &event.kind {
             EventKind::Changed(resource, Change::Status(branch, TxStatus::RollingBack)) => {
-                Some(RollbackBegun { resource: Arc::clone(resource), branch: *branch })
+                Some(EndingBranch { resource: Arc::clone(resource), branch: *branch, is_committed: false })
+            }
+            EventKind::Changed(resource, Change::Released(branch, Outcome::Committed)) => {
+                Some(EndingBranch { resource: Arc::clone(resource), branch: *branch, is_committed: true })
             }
             _ => None,
         };
@@ -165,9 +173,14 @@ impl SharedView {
         }
         let reaction = state.view.apply(event);
         self.clock.store(state.view.now().0, Ordering::Release);
-        if let Some(rollback) = rollback {
+
+        // The view remembers a commit only if it has had several branches.
+        if let Some(ending @ EndingBranch { branch: (xid, _), .. }) = ending
+            && (!ending.is_committed
+                || state.view.last_known(&ending.resource).is_some_and(|view| view.has_ended_lately(xid)))
+        {
             // An error means that nobody has subscribed.
-            let _ = self.rollbacks.send(rollback);
+            let _ = self.endings.send(ending);
         }
         match reaction {
             Reaction::Nothing => {}
@@ -384,9 +397,9 @@ impl DatabaseView {
         now
     }
 
-    /// The branches of all databases that begin to roll back from now on.
-    pub fn rollbacks(&self) -> broadcast::Receiver<RollbackBegun> {
-        self.client.shared.view.rollbacks.subscribe()
+    /// The ending branches of all databases, from now on.
+    pub fn ending_branches(&self) -> broadcast::Receiver<EndingBranch> {
+        self.client.shared.view.endings.subscribe()
     }
 
     /// Looks at the view as it is. That is only advice: it may lack the newest locks. `None` before the first stream.

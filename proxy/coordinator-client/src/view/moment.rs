@@ -32,11 +32,14 @@ pub struct Window {
     pub until: Moment,
     /// The global transaction in which the snapshot was taken. After its commit, its branches still count as the reader's own.
     pub taken_in: Option<Xid>,
+    /// Set if the snapshot is *kept* for further statements, as at REPEATABLE READ. Those may read any table, so it must have all
+    /// of a transaction's branches, and not only those in the tables of one statement. The value is a moment like `until`.
+    pub kept_until: Option<Moment>,
 }
 
 impl Window {
     /// The window of a snapshot that was taken after this moment, and at any time until now.
     pub fn since(since: Moment) -> Self {
-        Self { since, until: Moment::FUTURE, taken_in: None }
+        Self { since, until: Moment::FUTURE, taken_in: None, kept_until: None }
     }
 }

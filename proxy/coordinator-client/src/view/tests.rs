@@ -197,7 +197,8 @@ fn a_commit_is_split_exactly_if_the_snapshot_may_have_only_one_branch() {
                 apply(&mut database, Change::Released(branch, Outcome::Committed));
             }
             let is_split = |taken_in| {
-                let window = Window { since: moments[since], until: moments[until], taken_in };
+                let window =
+                    Window { since: moments[since], until: moments[until], taken_in, kept_until: None };
                 let rows = std::iter::once(RowSet::whole("s.account"));
                 database.seen_in(window, None, Changes::Visible, &rows).may_be_undone()
             };
@@ -268,7 +269,7 @@ fn a_statement_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
 /// The transactions whose changes to `s.t` a read may have seen. `None` if the view cannot tell.
 fn seen(database: &Database, since: Moment, until: Moment) -> Option<BTreeSet<Xid>> {
     let rows = [RowSet::whole("s.t")].into_iter();
-    match database.seen_in(Window { since, until, taken_in: None }, None, Changes::Storable, &rows) {
+    match database.seen_in(Window { until, ..Window::since(since) }, None, Changes::Storable, &rows) {
         Seen::Branches(all) => Some(all.iter().map(|one| one.branch.xid).collect()),
         Seen::Incomplete => None,
     }

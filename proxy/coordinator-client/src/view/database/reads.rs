@@ -250,14 +250,18 @@ impl Database {
     /// Whether a read that began at `since` has certainly seen only whole, committed transactions, besides `xid`. `names` are as
     /// for [`Self::may_have_shown`].
     ///
-    /// Beyond that test, no branch may have ended in a gap, `xid` must not be rolling back, and the tables must have no split
-    /// commit.
+    /// Beyond that test, no branch may have ended in a gap, `xid` must not be rolling back, and no split commit may have a
+    /// branch in the tables.
     pub fn is_quiet(&self, since: Moment, xid: Option<Xid>, names: &[String]) -> bool {
         let is_named = |table: &str| may_name(names, table);
         !self.may_have_shown(since, xid, || names)
             && self.unseen_end <= since
             && !xid.is_some_and(|own| self.is_rolled_back(own))
-            && self.split_commits_since(since, |branch| branch.written_tables().any(is_named)).is_empty()
+            && !self
+                .split_commits_since(since, |_| true)
+                .into_iter()
+                .flat_map(Branch::written_tables)
+                .any(is_named)
     }
 
     /// Whether a *namesake* may have had undecided changes after `since`. That is a table which has one of these names, but is
@@ -343,7 +347,20 @@ impl Database {
                 Some(branch.xid) != window.taken_in
                     && rows.clone().any(|one| branch.key_among(one, changes).is_some())
             };
-            let split = self.split_commits_since(window.since, concerns);
+            let mut split = self.split_commits_since(window.since, concerns);
+
+            // A later statement of a kept snapshot may read the branch that it lacks, in any table.
+            if let Some(until) = window.kept_until {
+                let found = BTreeSet::from_iter(split.iter().map(|branch| branch.id));
+                let in_any_table = self.split_commits_since(window.since, |branch| {
+                    Some(branch.xid) != window.taken_in && Some(branch.xid) != xid
+                });
+                split.extend(
+                    in_any_table
+                        .into_iter()
+                        .filter(|branch| branch.registered_at <= until && !found.contains(&branch.id)),
+                );
+            }
             all.extend(split.into_iter().filter_map(|branch| seen(branch, BranchState::SplitCommit)));
         }
         Seen::Branches(all)
@@ -394,10 +411,12 @@ impl Database {
         })
     }
 
-    /// A branch that is undecided, or has just been undone. Its keys are left out.
+    /// A branch that is undecided, or that a history still has. Its keys are left out.
     pub fn branch(&self, id: BranchKey) -> Option<UndecidedBranch> {
-        let undone =
-            || self.undone.ended_after(Moment::default()).find(|branch| (branch.xid, branch.id) == id);
-        self.branches.get(&id).or_else(undone).map(Branch::without_keys)
+        let ended = || {
+            let history = if self.committed.has(id.0) { &self.committed } else { &self.undone };
+            history.ended_after(Moment::default()).find(|branch| (branch.xid, branch.id) == id)
+        };
+        self.branches.get(&id).or_else(ended).map(Branch::without_keys)
     }
 }

@@ -171,6 +171,8 @@ pub(super) struct ImageRead<'a> {
     pub has_unknown_writes: bool,
     /// Its transaction can begin again with a new snapshot.
     pub may_restart: bool,
+    /// The read has not tried before images yet.
+    pub is_first_try: bool,
 }
 
 /// The reply to a rewritten read.
@@ -318,6 +320,12 @@ impl ImageRead<'_> {
             }
             found => found?,
         };
+
+        // The read may have waited for this very commit, and its client may save the rows next. So it tries a new snapshot, but
+        // only once, because steady commits would restart it again and again.
+        if guess.hides_commit && self.may_restart && self.is_first_try {
+            return Err(NoImages::UNSURE.into());
+        }
 
         // `take_snapshot` has not succeeded, for example because a temporary table hides the read's table.
         if !tx.snapshot.is_taken() {

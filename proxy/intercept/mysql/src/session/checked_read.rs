@@ -57,6 +57,8 @@ pub(crate) struct CheckedRead {
     restart: Option<Restart>,
     /// Set once it is known that before images cannot answer the read.
     no_images: Option<NoImages>,
+    /// A run has tried to answer the read from before images.
+    has_tried_images: bool,
     views: Views,
     /// No statement of its transaction has run yet, not even the read itself.
     is_first_statement: bool,
@@ -138,6 +140,7 @@ impl CheckedRead {
             holds_rows,
             restart,
             no_images: None,
+            has_tried_images: false,
             views: Views::NotLookedAt,
             is_first_statement,
         }
@@ -375,6 +378,7 @@ impl Session {
                     may_restart: read.restart.is_some()
                         && link.server.xa().is_none()
                         && rerun.may_avoid_waits(),
+                    is_first_try: !std::mem::replace(&mut read.has_tried_images, true),
                 };
                 images.answer(link, tx, read.snapshot).await
             }

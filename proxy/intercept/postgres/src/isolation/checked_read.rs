@@ -446,6 +446,7 @@ impl CheckedRead {
             execution: execution.clone(),
             xid: txn.binding.reads_as(),
             since,
+            kept_until: txn.kept_until(),
             names,
             uses: self.uses.clone(),
             are_names_confirmed: self.are_names_confirmed,
@@ -477,7 +478,8 @@ impl CheckedRead {
         let rows = self.uses.as_deref().filter(is_certain).unwrap_or(&any_row);
         // `Held` ends the wait as soon as a writer's rollback is decided. The read cannot run again, so the undo is not worth
         // awaiting.
-        let check = RowsRead { rows, execution: Some(execution), since, locks: RowLocks::Held };
+        let check =
+            RowsRead { rows, execution: Some(execution), since, kept_until: None, locks: RowLocks::Held };
         let failure = match check.await_writers(link, txn).await {
             Ok(None) => return Ok(()),
             // A writer was undone. `false` says that the read could not be repeated.
@@ -512,6 +514,10 @@ impl CheckedRead {
         let statement = &execution.statement;
         let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
 
+        if self.place != Place::Idle {
+            txn.snapshot_was_taken(&link.resource);
+        }
+
         // Quiet tables suffice, unless the reader has stale rows.
         if !link.resource.undecided.stale_rows().has_any(reader)
             && was_quiet(link, txn, statement, since).await
@@ -520,7 +526,13 @@ impl CheckedRead {
             return true;
         }
         let Some(rows) = &self.uses else { return false };
-        let check = RowsRead { rows, execution: Some(execution), since, locks: RowLocks::None };
+        let check = RowsRead {
+            rows,
+            execution: Some(execution),
+            since,
+            kept_until: txn.kept_until(),
+            locks: RowLocks::None,
+        };
         if !Box::pin(check.is_clear(link, txn)).await {
             return false;
         }
@@ -708,7 +720,8 @@ impl CheckedRead {
         let can_run_again =
             (only_reads || !touched.has_written) && !is_cursor && !has_effects && !held.has_begun;
         let locks = RowLocks::of_read(touched.has_written, can_run_again && has_own_snapshot);
-        let check = RowsRead { rows: &rows, execution: effective_execution, since, locks };
+        let kept_until = txn.kept_until().filter(|_| !has_own_snapshot);
+        let check = RowsRead { rows: &rows, execution: effective_execution, since, kept_until, locks };
 
         // A read waits only briefly, if before images can answer it. That answer streams, so it also serves a result of any size.
         let no_images = match self.for_images(link, execution, has_own_snapshot, has_effects).await {

@@ -27,6 +27,8 @@ pub(crate) struct RowsRead<'a> {
     pub execution: Option<&'a Execution>,
     /// The moment before its snapshot.
     pub since: Moment,
+    /// A moment after its snapshot, if later reads of the transaction may have that too.
+    pub kept_until: Option<Moment>,
     /// Whether the session holds row locks, which limits its wait for an undo.
     pub locks: RowLocks,
 }
@@ -82,7 +84,7 @@ impl RowsRead<'_> {
             self.rows,
             self.constants(),
             txn.binding.reads_as(),
-            Window::since(self.since),
+            Window { kept_until: self.kept_until, ..Window::since(self.since) },
             self.locks,
         )
         .await

@@ -91,6 +91,7 @@ pub(crate) async fn await_sources(
         rows: &rows,
         execution: Some(execution),
         since: link.resource.undecided.mark(),
+        kept_until: None,
         locks: RowLocks::None,
     };
 
@@ -240,8 +241,13 @@ impl Sources {
                 Box::pin(source_rows(link, txn, execution, self.since)).await?
             }
         };
-        let check =
-            RowsRead { rows: &rows, execution: Some(execution), since: self.since, locks: RowLocks::Held };
+        let check = RowsRead {
+            rows: &rows,
+            execution: Some(execution),
+            since: self.since,
+            kept_until: None,
+            locks: RowLocks::Held,
+        };
 
         let was_writer_undone = check.await_writers(link, txn).await?.is_some();
         if was_writer_undone {

@@ -21,6 +21,8 @@ pub(crate) struct StreamCheck {
     pub xid: Option<Xid>,
     /// A moment before its snapshot, on the clock of the proxy's copy of the global locks.
     pub since: Moment,
+    /// A moment after its snapshot, if later reads of the transaction may have that too.
+    pub kept_until: Option<Moment>,
     /// The names of its tables, in lower case and without their schemas.
     pub names: Vec<String>,
     /// The rows that it reads, if they have been looked up.
@@ -51,7 +53,7 @@ impl StreamCheck {
             uses,
             &self.execution,
             self.xid,
-            Window::since(self.since),
+            Window { kept_until: self.kept_until, ..Window::since(self.since) },
             RowLocks::None,
         )
         .await;

@@ -74,6 +74,7 @@ impl Session {
             unchecked: UncheckedWrites::default(),
             reads: ReadSettings::new(isolation, &given.level),
             snapshot_mark: Default::default(),
+            snapshot_end: None,
         };
         txn.binding.activity().set_account(account.as_bytes());
 

@@ -32,7 +32,7 @@ use super::{
 use crate::{error, statement::BlockRole};
 use atone_protocol::Xid;
 use atone_proxy_branch::{Binding, ClientError, resource::Resource};
-use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_coordinator_client::{client::ReadEnd, view::Moment};
 use atone_proxy_database::Reach;
 use atone_proxy_io::net::Packets;
 use atone_proxy_isolation::{
@@ -88,6 +88,8 @@ pub(crate) struct Transaction {
     /// A moment before the snapshot of the client's transaction, in the order in which this proxy learns of registrations and
     /// undos. It matters at REPEATABLE READ and SERIALIZABLE, where a block keeps its snapshot, and so does a batch outside one.
     pub snapshot_mark: Moment,
+    /// A moment after that snapshot, with the `snapshot_mark` to which it belongs.
+    pub snapshot_end: Option<(Moment, ReadEnd)>,
 }
 
 impl Transaction {
@@ -138,9 +140,26 @@ impl Transaction {
         }
     }
 
+    /// The server has answered a read, so the transaction has its snapshot by now.
+    pub(crate) fn snapshot_was_taken(&mut self, resource: &Resource) {
+        let is_known = self.snapshot_end.as_ref().is_some_and(|(mark, _)| *mark == self.snapshot_mark);
+        if self.reads.may_keep_snapshot() && !is_known {
+            resource.undecided.note_kept_snapshot();
+            self.snapshot_end =
+                Some((self.snapshot_mark, resource.undecided.view().after_read(|_| false).end));
+        }
+    }
+
+    /// A moment after the snapshot, if the transaction may keep that for several statements. See `Window::kept_until`.
+    pub(crate) fn kept_until(&self) -> Option<Moment> {
+        let end = self.snapshot_end.as_ref().filter(|(mark, _)| *mark == self.snapshot_mark);
+        self.reads.may_keep_snapshot().then(|| end.map_or(Moment::FUTURE, |(_, end)| end.moment()))
+    }
+
     /// The server's next message may take the snapshot of the client's transaction.
     pub(crate) fn snapshot_begins(&mut self, resource: &Resource) {
         self.snapshot_mark = resource.undecided.mark();
+        self.snapshot_end = None;
     }
 
     /// Tells the `write_log` that a statement has arrived. That log reports failed and committed writes to the coordinator.

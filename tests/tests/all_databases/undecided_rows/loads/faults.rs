@@ -1,12 +1,10 @@
 //! Loads while the reader's proxy has no leader, and of a row whose rollback is blocked.
 
-use super::fixture::{Fixture, IMPATIENT_READS, commit_globally};
+use super::fixture::{Fixture, IMPATIENT_READS, await_deletions, commit_globally, service_client};
 use crate::undecided_rows::client::Client;
 use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Forwarder, Kind, Proxy, ports};
-use atone_tests::session::Session;
 use atone_tests::wait;
 
 const TABLES: [&str; 3] = [
@@ -93,19 +91,6 @@ async fn assert_whole_or_refused(reader: &mut Client, case: &str) {
             assert!(error.contains("cannot check whether the rows read are committed"), "{case}: {error}")
         }
     }
-}
-
-/// A direct connection that may change the undo table.
-async fn service_client(fixture: &Fixture) -> Client {
-    Client::over(Session::open_as(SERVICE, fixture.kind, fixture.database.port(), "shop").await.unwrap())
-}
-
-async fn await_deletions(admin: &mut Client) {
-    wait::until("the records are deleted", async || {
-        let left = admin.must("SELECT xid FROM atone.undo_log").await;
-        if left.is_empty() { Ok(()) } else { Err(left) }
-    })
-    .await;
 }
 
 /// The snapshot has the first branch. The transaction is complete and gone before the reader's proxy lists the undo table.

@@ -6,7 +6,10 @@ use crate::undecided_rows::cluster::create_schema;
 use crate::undecided_rows::{Checked, same};
 use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::session::Session;
+use atone_tests::wait;
 use std::fmt::Debug;
 
 /// With this key, a read uses before images at once. So it waits only if they cannot answer it.
@@ -122,6 +125,20 @@ impl Fixture {
     async fn is_awaited(&self, writer: &Client) {
         self.coordinator.api().await_waiters(writer.xid.as_ref().expect("the writer is global"), 1).await;
     }
+}
+
+/// A direct connection that may change the undo table.
+pub(crate) async fn service_client(fixture: &Fixture) -> Client {
+    Client::over(Session::open_as(SERVICE, fixture.kind, fixture.database.port(), "shop").await.unwrap())
+}
+
+/// Waits until the undo table is empty.
+pub(crate) async fn await_deletions(admin: &mut Client) {
+    wait::until("the records are deleted", async || {
+        let left = admin.must("SELECT xid FROM atone.undo_log").await;
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    })
+    .await;
 }
 
 /// Commits the client's global transaction, if it has one. After an error the client keeps its xid.
