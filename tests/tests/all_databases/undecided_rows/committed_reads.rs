@@ -140,8 +140,7 @@ async fn a_snapshot_shows_all_or_none_of_a_transaction_that_commits_later() {
     let (fixture, mut direct) = start(Kind::Maria, &[]).await;
     let mut reader = fixture.client(0).await;
     let raise = |id| format!("UPDATE bill SET due = due + 1 WHERE id = {id}");
-    // `None` stands for a retryable error.
-    for (branches_before_snapshot, sum) in [(0, Some("60")), (1, None), (2, Some("62"))] {
+    for (branches_before_snapshot, sum) in [(0, "60"), (1, "60"), (2, "62")] {
         direct.must("UPDATE bill SET due = 10 * id").await;
         let mut writer = fixture.writer("SELECT 1").await;
         for id in 1..=branches_before_snapshot {
@@ -154,11 +153,11 @@ async fn a_snapshot_shows_all_or_none_of_a_transaction_that_commits_later() {
             writer.run(&raise(id)).await.unwrap();
         }
         commit_globally(&mut writer).await.unwrap();
-        match (reader.run("SELECT sum(due) FROM bill").await, sum) {
-            (Ok(answer), Some(sum)) => assert_eq!(answer.rows, [[sum]]),
-            (Err(error), None) => assert!(is_retryable(&error), "{error}"),
-            (answer, _) => panic!("after {branches_before_snapshot} branches: {answer:?}"),
-        }
+        assert_eq!(
+            reader.must("SELECT sum(due) FROM bill").await,
+            [[sum]],
+            "after {branches_before_snapshot} branches"
+        );
         reader.must("ROLLBACK").await;
     }
 }
